@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Client, Compare, CompareOp, Config, Delete, Error, Grant, HistoryQuery, Node, Op, Put, Range, Session,
-    Step, Target, Txn, flag,
+    Client, Compare, CompareOp, Config, Delete, Error, Grant, HistoryQuery, Node, Op, Put, Range, Session, Step,
+    Target, Txn, flag,
 };
 
 fn main() -> Result<(), Error> {
@@ -39,8 +39,7 @@ fn main() -> Result<(), Error> {
     println!("{} of more numbers: {}", result.kvs.len(), result.more);
 
     // Takes the lock only if no other client has it.
-    let absent =
-        Compare { key: b"lock".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
+    let absent = Compare { key: b"lock".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
     let (lease, ttl_s) = client.grant(Grant { lease: 0, ttl_s: 10 })?;
     let lock = Put { key: b"lock".to_vec(), value: b"me".to_vec(), lease, flags: 0 };
     let node = Node { compares: vec![absent], then: vec![Step::Put(lock)], otherwise: Vec::new() };

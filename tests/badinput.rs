@@ -41,8 +41,7 @@ fn run(command: &str, dir: &Path, extra_args: &[&str]) -> (bool, String) {
 /// The length and hash of every file except the lock and the admin token.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
     let files = std::fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
-    let files =
-        files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
+    let files = files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
     files
         .map(|path| (path.clone(), std::fs::read(path).unwrap()))
         .map(|(p, b)| (p, (b.len(), checksum::hash128(&b))))
@@ -124,8 +123,7 @@ fn read_only_file_system_is_reported() {
     let dir = tmp.path().join("data");
     let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
     assert!(!failed, "{output}");
-    let mount =
-        |args: &[&str]| Command::new("mount").args(args).arg(&dir).status().is_ok_and(|s| s.success());
+    let mount = |args: &[&str]| Command::new("mount").args(args).arg(&dir).status().is_ok_and(|s| s.success());
     let mount_point = dir.to_str().unwrap();
     if !mount(&["--bind", mount_point]) {
         return println!("not run: this user may not mount");

@@ -102,15 +102,14 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
         let frozen = cluster.node(cluster.leader());
         let others: Vec<u64> = (1..=3).filter(|id| *id != frozen.id).collect();
         let pinned_config = Config::new([frozen.native.clone()]);
-        let mut pinned_client = poll_until(RECOVERY_TIMEOUT, || Pipe::connect(pinned_config.clone()).ok())
-            .expect("a healthy cluster");
+        let mut pinned_client =
+            poll_until(RECOVERY_TIMEOUT, || Pipe::connect(pinned_config.clone()).ok()).expect("a healthy cluster");
         // The server list begins with the frozen node: the client must find another server by itself.
         let mut servers = vec![frozen.native.clone()];
         servers.extend(others.iter().map(|id| cluster.node(*id).native));
         let failover_config = Config::new(servers).timeout(Duration::from_secs(1));
         let mut failover_client =
-            poll_until(RECOVERY_TIMEOUT, || Client::connect(failover_config.clone()).ok())
-                .expect("a healthy cluster");
+            poll_until(RECOVERY_TIMEOUT, || Client::connect(failover_config.clone()).ok()).expect("a healthy cluster");
         let marker_key = format!("mark/{round}");
         poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"before").ok())
             .expect("a healthy cluster");
@@ -119,12 +118,11 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
         let start = Instant::now();
         let new_leader = poll_until(RECOVERY_TIMEOUT, || cluster.leader_among(&others));
         let election_time = start.elapsed();
-        let new_leader = new_leader
-            .unwrap_or_else(|| panic!("no new leader {RECOVERY_TIMEOUT:?} after node {} froze", frozen.id));
+        let new_leader =
+            new_leader.unwrap_or_else(|| panic!("no new leader {RECOVERY_TIMEOUT:?} after node {} froze", frozen.id));
         writers.time_to_ack(RECOVERY_TIMEOUT);
         println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen.id);
-        let result =
-            poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"after").ok());
+        let result = poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"after").ok());
         result.expect("a client leaves a server that has fallen silent");
         // This request is in the frozen node's socket when it wakes up, and the node still believes that it leads.
         let query = Query::Range(Range { key: marker_key.clone().into_bytes(), ..Range::default() });
@@ -165,15 +163,8 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     assert!(is_intact, "a log that was only killed counts as damaged:\n{text}");
     flip_bit(&file, offset + 3);
     let (is_intact, text) = inspect(&cluster, victim);
-    assert!(
-        !is_intact && text.contains("UNKNOWN"),
-        "`quorate log inspect` does not name the damage:\n{text}"
-    );
-    cluster.set_step(format!(
-        "repairing {} at byte {offset}, in {}",
-        String::from_utf8_lossy(key),
-        file.display()
-    ));
+    assert!(!is_intact && text.contains("UNKNOWN"), "`quorate log inspect` does not name the damage:\n{text}");
+    cluster.set_step(format!("repairing {} at byte {offset}, in {}", String::from_utf8_lossy(key), file.display()));
     cluster.restart(victim);
     cluster.await_ready(&[victim]);
     audit(&cluster.nodes(), &histories);
@@ -250,10 +241,7 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
 
     let address = before["address"].as_str().unwrap();
     let promoted = poll_until(RECOVERY_TIMEOUT, || {
-        cluster.post(
-            cluster.leader(),
-            &format!("/member/{replaced}?address={address}&incarnation={incarnation}"),
-        );
+        cluster.post(cluster.leader(), &format!("/member/{replaced}?address={address}&incarnation={incarnation}"));
         let member = member(&cluster, cluster.leader())?;
         (member["role"] == "voter" && member["incarnation"] == incarnation.as_str()).then_some(())
     });
@@ -287,8 +275,7 @@ fn fill_disk(cluster: &Cluster, victim: u64, ballast: &Ballast, is_leader: bool)
         let _ = filler.put(b"mark/filler", &[7; 200_000]);
         // A snapshot may hit the full disk first. The leader then transfers leadership only after the log has used up its last
         // segments.
-        let has_stepped_down =
-            is_leader && cluster.log_of(victim).contains("disk is full: transferring leadership");
+        let has_stepped_down = is_leader && cluster.log_of(victim).contains("disk is full: transferring leadership");
         let failed = disk_full_count(cluster, victim) > errors_before && cluster.leader() != victim;
         (has_stepped_down || failed).then_some(has_stepped_down)
     });

@@ -84,13 +84,9 @@ impl Server {
     fn spawn(data: &Path, flags: &[&str]) -> Server {
         let [native, admin] = [(); 2].map(|()| free_port().to_string());
         let mut command = Command::new(QUORATE);
-        command
-            .args(["serve", "--native", &native, "--zk", "off", "--admin", &admin, "--data"])
-            .arg(data)
-            .args(flags);
+        command.args(["serve", "--native", &native, "--zk", "off", "--admin", &admin, "--data"]).arg(data).args(flags);
         let log = File::create(data.with_extension("log")).unwrap();
-        let child =
-            command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         Server { child, native, admin: admin.parse().unwrap() }
     }
 
@@ -148,8 +144,7 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     let (is_intact, output) = run_tool(&["log", "inspect", data_text]);
     assert!(!is_intact && output.contains("fails its checksum"), "{output}");
     let (mut server, mut client) = Server::start(&data, &[]);
-    poll_until(TIMEOUT, || (counter(server.admin, "damaged_leaves") == 1).then_some(()))
-        .expect("the damage is found");
+    poll_until(TIMEOUT, || (counter(server.admin, "damaged_leaves") == 1).then_some(())).expect("the damage is found");
     assert!(
         admin_json(server.admin, "GET", "/status")["damaged"][0]
             .as_str()
@@ -168,8 +163,7 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
 fn restore_into_small_memory(snapshot: &Path, data: &Path) {
     let flags = ["--memory", "140M"];
     let (succeeded, output) = run_tool(
-        &[&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", data.to_str().unwrap()], &flags[..]]
-            .concat(),
+        &[&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", data.to_str().unwrap()], &flags[..]].concat(),
     );
     assert!(succeeded, "{output}");
     for rewritten in [20, KEYS] {
@@ -179,9 +173,8 @@ fn restore_into_small_memory(snapshot: &Path, data: &Path) {
         assert!(request_bytes(server.admin, "GET", "/snapshot").len() > (KEYS as usize) << 19);
         assert!(counter(server.admin, "missing_leaves") > u64::from(KEYS) / 2);
         let status = fs::read_to_string(format!("/proc/{}/status", server.child.id())).unwrap();
-        let peak = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse::<u64>().ok());
+        let peak =
+            status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse::<u64>().ok());
         assert!(peak.unwrap() >> 10 <= 147, "{peak:?} KiB were resident");
     }
 }

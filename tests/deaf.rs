@@ -69,12 +69,8 @@ fn run(scenario: &Scenario) {
 
     cluster.set_step("watching without reading");
     let watchers: Vec<TcpStream> = (0..count).map(|_| (scenario.connect_watcher)(&leader)).collect();
-    let shared = Arc::new(Shared {
-        stop: AtomicBool::new(false),
-        written: AtomicU64::new(0),
-        started_at: Instant::now(),
-        rate,
-    });
+    let shared =
+        Arc::new(Shared { stop: AtomicBool::new(false), written: AtomicU64::new(0), started_at: Instant::now(), rate });
     let mut peak = before.clone();
     let under_load = std::thread::scope(|scope| {
         for _ in 0..4 {
@@ -112,8 +108,7 @@ fn run(scenario: &Scenario) {
 /// The node's metrics for forced disconnects and long turns.
 fn disconnect_metrics(node: &Node) -> String {
     let page = support::cluster::get(node.admin, "/metrics");
-    let is_relevant =
-        |line: &&str| !line.starts_with('#') && (line.contains("_cut_") || line.contains("_longest"));
+    let is_relevant = |line: &&str| !line.starts_with('#') && (line.contains("_cut_") || line.contains("_longest"));
     page.lines().filter(is_relevant).collect::<Vec<_>>().join(", ")
 }
 
@@ -152,8 +147,7 @@ fn native_watcher(node: &Node) -> TcpStream {
 }
 
 fn native_load(node: &Node, shared: &Shared) {
-    let mut pipe =
-        Pipe::connect(Config::new([node.native.clone()]).timeout(Duration::from_secs(30))).unwrap();
+    let mut pipe = Pipe::connect(Config::new([node.native.clone()]).timeout(Duration::from_secs(30))).unwrap();
     let mut in_flight = std::collections::VecDeque::new();
     while shared.await_next_write() {
         let key = format!("big/{:04}", shared.written.load(Ordering::SeqCst) % KEYS).into_bytes();

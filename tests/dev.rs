@@ -34,8 +34,7 @@ fn restart(dir: &Path, id: &str) -> Output {
 }
 
 fn wait_for<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
-    poll_until(Duration::from_secs(120), poll)
-        .unwrap_or_else(|| panic!("timed out waiting for: {description}"))
+    poll_until(Duration::from_secs(120), poll).unwrap_or_else(|| panic!("timed out waiting for: {description}"))
 }
 
 fn read_nodes(dir: &Path) -> Option<Vec<serde_json::Value>> {
@@ -70,16 +69,13 @@ fn a_local_cluster_starts_stops_and_resumes() {
     assert_eq!((&nodes[2]["consul"], &nodes[2]["consul_dns"]), (&third_address(8500), &third_address(8600)));
     nodes.iter().for_each(|node| wait_for("readiness", || is_ready(node).then_some(())));
     let second = Command::new(QUORATE).args(["dev", "--data"]).arg(dir).output().unwrap();
-    assert!(
-        !second.status.success() && String::from_utf8_lossy(&second.stderr).contains("another `quorate dev`")
-    );
+    assert!(!second.status.success() && String::from_utf8_lossy(&second.stderr).contains("another `quorate dev`"));
 
     let before = pids(&nodes);
     let rejected = restart(dir, "2");
     assert!(!rejected.status.success(), "a node that runs was started again");
     signal(before[1], libc::SIGKILL);
-    let restarted =
-        wait_for("a new process", || restart(dir, "2").status.success().then(|| read_nodes(dir)).flatten());
+    let restarted = wait_for("a new process", || restart(dir, "2").status.success().then(|| read_nodes(dir)).flatten());
     assert!(pids(&restarted)[1] != before[1] && pids(&restarted)[0] == before[0]);
     wait_for("its return", || is_ready(&restarted[1]).then_some(()));
 

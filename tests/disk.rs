@@ -36,10 +36,7 @@ fn the_log_recycles_its_space_on_a_small_disk() {
         writers.time_to_ack(TIMEOUT);
         std::thread::sleep(Duration::from_millis(500));
         let status = cluster.node(1).status().expect("it answers");
-        assert!(
-            disk(&status, "bound") < 200 << 20 && disk(&status, "taken") <= disk(&status, "bound"),
-            "{status}"
-        );
+        assert!(disk(&status, "bound") < 200 << 20 && disk(&status, "taken") <= disk(&status, "bound"), "{status}");
         log_mib = status["last"].as_u64().unwrap() >> 6;
     }
     cluster.set_step("starting it again");
@@ -65,8 +62,7 @@ fn full_disks_reject_only_new_data() {
     cluster.set_step("filling all disks");
     let ballast: Vec<_> = cluster.disks.iter().map(|disk| disk.ballast()).collect();
     ballast.iter().for_each(|ballast| ballast.allocate());
-    let is_rejected =
-        |client: &mut Client| client.put(b"more", &[2; 100]) == Err(Error::Rejected(Status::DiskFull));
+    let is_rejected = |client: &mut Client| client.put(b"more", &[2; 100]) == Err(Error::Rejected(Status::DiskFull));
     poll_until(TIMEOUT, || is_rejected(&mut client).then_some(())).expect("a refusal that says why");
     cluster.set_step("working on full disks");
     let mut removed = 0u32;
@@ -108,8 +104,7 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     // Retry, because writes are rejected while the leader drops history to free space.
     let mut overwrite = || {
         for key in 0..keys {
-            poll_until(TIMEOUT, || client.put(&key.to_be_bytes(), &[1; 32 << 10]).ok())
-                .expect("room for a write");
+            poll_until(TIMEOUT, || client.put(&key.to_be_bytes(), &[1; 32 << 10]).ok()).expect("room for a write");
         }
     };
     (0..4).for_each(|_| overwrite());
@@ -153,15 +148,12 @@ fn a_slow_follower_disk_does_not_slow_its_clients() {
     let nodes = cluster.nodes();
     let counts: Vec<(u64, u64)> = std::thread::scope(|scope| {
         let spawn_client = |node| scope.spawn(move || count_writes(node));
-        let clients: Vec<_> = nodes
-            .iter()
-            .flat_map(|node| [(node.id, spawn_client(node)), (node.id, spawn_client(node))])
-            .collect();
+        let clients: Vec<_> =
+            nodes.iter().flat_map(|node| [(node.id, spawn_client(node)), (node.id, spawn_client(node))]).collect();
         clients.into_iter().map(|(id, client)| (id, client.join().unwrap())).collect()
     });
     let leader = cluster.leader();
-    let writes_via =
-        |id: u64| counts.iter().filter(|(node, _)| *node == id).map(|(_, count)| count).sum::<u64>();
+    let writes_via = |id: u64| counts.iter().filter(|(node, _)| *node == id).map(|(_, count)| count).sum::<u64>();
     let other = (1..=3).find(|&id| id != slow && id != leader).unwrap();
     println!(
         "{} answers through the slow node, {} and {} through others",
@@ -196,11 +188,8 @@ fn small_disks_sustain_writes() {
                     let mut request_ids = Vec::new();
                     while sent < due_count && request_ids.len() < 256 {
                         let key = (sent * WRITERS + writer) * 7_919 % KEYS;
-                        let put = Put {
-                            key: key.to_be_bytes().to_vec(),
-                            value: vec![sent as u8; 1_000],
-                            ..Put::default()
-                        };
+                        let put =
+                            Put { key: key.to_be_bytes().to_vec(), value: vec![sent as u8; 1_000], ..Put::default() };
                         request_ids.push(pipe.start_write(&[Op::Put(put)]).unwrap());
                         sent += 1;
                     }
@@ -219,8 +208,7 @@ fn small_disks_sustain_writes() {
             std::thread::sleep(Duration::from_secs(10));
             let disks: Vec<String> =
                 cluster.nodes().iter().filter_map(|node| Some(node.status()?["disk"].to_string())).collect();
-            let (completed, max_wait_ms) =
-                (completed.load(Ordering::Relaxed), max_wait_ms.swap(0, Ordering::Relaxed));
+            let (completed, max_wait_ms) = (completed.load(Ordering::Relaxed), max_wait_ms.swap(0, Ordering::Relaxed));
             println!(
                 "{:>5} s, {completed} writes, longest wait {max_wait_ms} ms; {}",
                 started_at.elapsed().as_secs(),
@@ -245,8 +233,7 @@ impl ZooKeeper {
         let text = std::fs::read_to_string(cluster.dir.join("cluster.json")).unwrap();
         let value: serde_json::Value = serde_json::from_str(&text).unwrap();
         let addr = value["nodes"][0]["zk"].as_str().unwrap().to_owned();
-        let hello =
-            [&[0; 12][..], &10_000i32.to_be_bytes(), &[0; 8], &16i32.to_be_bytes(), &[0; 16], &[0]].concat();
+        let hello = [&[0; 12][..], &10_000i32.to_be_bytes(), &[0; 8], &16i32.to_be_bytes(), &[0; 16], &[0]].concat();
         let session = poll_until(TIMEOUT, || {
             let socket = TcpStream::connect(&addr).ok()?;
             socket.set_read_timeout(Some(TIMEOUT)).ok()?;
@@ -286,9 +273,6 @@ impl ZooKeeper {
     }
 
     fn delete(&mut self, path: &str) -> i32 {
-        self.call(
-            2,
-            &[&(path.len() as i32).to_be_bytes()[..], path.as_bytes(), &(-1i32).to_be_bytes()].concat(),
-        )
+        self.call(2, &[&(path.len() as i32).to_be_bytes()[..], path.as_bytes(), &(-1i32).to_be_bytes()].concat())
     }
 }

@@ -40,11 +40,7 @@ impl Drop for Server {
             let _ = process.wait();
         }
         if std::thread::panicking() {
-            eprintln!(
-                "server {}:\n{}",
-                self.id,
-                std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
-            );
+            eprintln!("server {}:\n{}", self.id, std::fs::read_to_string(self.dir.join("log")).unwrap_or_default());
         }
     }
 }
@@ -84,8 +80,7 @@ impl Server {
     /// Formats the directory, from the configuration file only.
     fn format(&self, extra_args: &[&str]) {
         let mut command = Command::new(QUORATE);
-        let output =
-            command.arg("format").args(extra_args).arg("--zoo-cfg").arg(self.dir.join("zoo.cfg")).output();
+        let output = command.arg("format").args(extra_args).arg("--zoo-cfg").arg(self.dir.join("zoo.cfg")).output();
         let output = output.unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
@@ -155,9 +150,7 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     }
     let config_text = servers[3].await_data("/zookeeper/config", |text| text.matches(';').count() == 4);
     assert!(
-        config_text.contains("server.4=")
-            && config_text.contains(":observer;")
-            && config_text.contains("\nversion="),
+        config_text.contains("server.4=") && config_text.contains(":observer;") && config_text.contains("\nversion="),
         "{config_text}"
     );
     // An observer forwards writes.
@@ -206,9 +199,5 @@ fn reconfig_adds_and_removes_members() {
     record.put_nullable(None);
     record.put_i64(-1);
     let rejected = servers[3].connect().call(RECONFIG, &record);
-    assert_eq!(
-        rejected.map(|(error, _)| error),
-        Some(-102),
-        "the configuration is read-only for ordinary clients"
-    );
+    assert_eq!(rejected.map(|(error, _)| error), Some(-102), "the configuration is read-only for ordinary clients");
 }

@@ -55,8 +55,7 @@ fn expect_failure(flags: &[String]) -> String {
 }
 
 fn wait_for<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
-    poll_until(Duration::from_secs(120), poll)
-        .unwrap_or_else(|| panic!("timed out waiting for: {description}"))
+    poll_until(Duration::from_secs(120), poll).unwrap_or_else(|| panic!("timed out waiting for: {description}"))
 }
 
 type TlsConfig = Arc<rustls::ClientConfig>;
@@ -73,16 +72,9 @@ fn request(addr: SocketAddr, tls: Option<&TlsConfig>, text: &str) -> Option<Stri
 }
 
 /// Sends an HTTP request and returns the status code and body.
-fn http(
-    addr: SocketAddr,
-    tls: Option<&TlsConfig>,
-    method: &str,
-    path: &str,
-    body: &str,
-) -> Option<(u16, String)> {
+fn http(addr: SocketAddr, tls: Option<&TlsConfig>, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let length = body.len();
-    let text =
-        format!("{method} {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
+    let text = format!("{method} {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
     let response = request(addr, tls, &text)?;
     let (head, body) = response.split_once("\r\n\r\n")?;
     Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
@@ -103,8 +95,7 @@ fn members(addr: SocketAddr) -> Option<Vec<(String, String)>> {
     let list = call(addr, None, "/v3/cluster/member/list", json!({}))?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let entries = list["members"].as_array()?.iter();
-    let mut entries: Vec<_> =
-        entries.map(|member| (text(&member["name"]), text(&member["peerURLs"][0]))).collect();
+    let mut entries: Vec<_> = entries.map(|member| (text(&member["name"]), text(&member["peerURLs"][0]))).collect();
     entries.sort();
     Some(entries)
 }
@@ -161,13 +152,7 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let file = dir.path().join("state.db");
     let mut export = Command::new(QUORATE);
     export.args(["export", "etcd"]).arg(&file).args(["--endpoint", &client_addr.to_string()]);
-    export
-        .arg("--tls-ca")
-        .arg(&authority.ca)
-        .arg("--tls-cert")
-        .arg(&client.cert)
-        .arg("--tls-key")
-        .arg(&client.key);
+    export.arg("--tls-ca").arg(&authority.ca).arg("--tls-cert").arg(&client.cert).arg("--tls-key").arg(&client.key);
     assert!(export.status().unwrap().success());
     assert_eq!(file.metadata().unwrap().len() % 512, 32, "a data file, and its checksum");
 }
@@ -199,10 +184,7 @@ fn systemd_is_notified_when_the_node_serves() {
     socket.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
     let (client_addr, peer_addr) = (free_port(), free_port());
     let mut command = Command::new(program);
-    command
-        .env("ETCD_NAME", "host")
-        .env("ETCD_DATA_DIR", dir.path().join("default"))
-        .env("NOTIFY_SOCKET", notify_path);
+    command.env("ETCD_NAME", "host").env("ETCD_DATA_DIR", dir.path().join("default")).env("NOTIFY_SOCKET", notify_path);
     command.env("ETCD_LISTEN_CLIENT_URLS", format!("http://{client_addr}"));
     command.env("ETCD_ADVERTISE_CLIENT_URLS", format!("http://{client_addr}"));
     command.env("ETCD_LISTEN_PEER_URLS", format!("http://{peer_addr}"));
@@ -288,12 +270,8 @@ fn members_bootstrap_a_cluster_and_others_join() {
     drop(nodes.remove(0));
     std::fs::remove_dir_all(dir.join("c")).unwrap();
     for state in ["new", "existing"] {
-        let error = expect_failure(&member_flags(
-            dir,
-            "c",
-            &cluster[..3],
-            &[&format!("--initial-cluster-state={state}")],
-        ));
+        let error =
+            expect_failure(&member_flags(dir, "c", &cluster[..3], &[&format!("--initial-cluster-state={state}")]));
         assert!(error.contains("is member 3 already"), "{error}");
     }
 }
@@ -311,8 +289,7 @@ fn peer_certificates_must_match_their_hosts() {
         let files = files.map(|(kind, file)| format!("--peer-{kind}-file={}", file.display()));
         let flags = member_flags(tmp.path(), name, &cluster, &files.each_ref().map(String::as_str));
         let is_peer_flag = |flag: &str| flag.contains("peer-urls") || flag.starts_with("--initial-cluster=");
-        let to_https =
-            |flag: String| if is_peer_flag(&flag) { flag.replace("http:", "https:") } else { flag };
+        let to_https = |flag: String| if is_peer_flag(&flag) { flag.replace("http:", "https:") } else { flag };
         start(&flags.into_iter().map(to_https).collect::<Vec<_>>())
     };
     let (_first, impostor) = (run("a", &valid_cert), run("b", &wrong_cert));
@@ -360,9 +337,7 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     assert_eq!(std::fs::read(&cert_path).unwrap(), before);
 
     let get_version = |host: &str, origin: &str| {
-        let text = format!(
-            "GET /version HTTP/1.1\r\nHost: {host}:1\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n"
-        );
+        let text = format!("GET /version HTTP/1.1\r\nHost: {host}:1\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
         request(plain_addr, None, &text).unwrap()
     };
     let allowed = "Access-Control-Allow-Origin: http://ours.example\r\n";
@@ -370,10 +345,7 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     assert!(response.starts_with("HTTP/1.1 200") && response.contains(allowed), "{response}");
     assert!(!get_version("ours.example", "http://other.example").contains("Access-Control"));
     let rebound = get_version("other.example", "http://other.example");
-    assert!(
-        rebound.starts_with("HTTP/1.1 421") && rebound.contains("--host-whitelist \"other.example\""),
-        "{rebound}"
-    );
+    assert!(rebound.starts_with("HTTP/1.1 421") && rebound.contains("--host-whitelist \"other.example\""), "{rebound}");
 }
 
 /// Goal: a node never starts in a directory with etcd's data, and the command that the error message suggests imports that data.
@@ -382,8 +354,7 @@ fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let tmp = temp_dir();
     let member_dir = tmp.path().join("a/member/snap");
     std::fs::create_dir_all(&member_dir).unwrap();
-    let gzipped =
-        std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
+    let gzipped = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
     let mut unpacked = Vec::new();
     flate2::read::GzDecoder::new(&gzipped[..]).read_to_end(&mut unpacked).unwrap();
     let file = member_dir.join("db");

@@ -43,8 +43,7 @@ impl Server {
             ("zk", "off".into()),
             ("cores", "1".into()),
         ];
-        let args: Vec<String> =
-            flags.into_iter().flat_map(|(flag, value)| [format!("--{flag}"), value]).collect();
+        let args: Vec<String> = flags.into_iter().flat_map(|(flag, value)| [format!("--{flag}"), value]).collect();
         format(&args, false);
         let child = serve(&args, &dir);
         let node = Node { id, pid: child.id() as i32, native: native.to_string(), admin, zk: None };
@@ -87,13 +86,7 @@ fn serve(args: &[String], dir: &Path) -> Child {
 type LatencySamples = Vec<(Duration, u64)>;
 
 /// Writes values of 100 bytes at a steady rate, regardless of their latency.
-fn generate_load(
-    servers: Vec<String>,
-    keys: u64,
-    rate: u64,
-    stop: &AtomicBool,
-    samples: &Mutex<LatencySamples>,
-) {
+fn generate_load(servers: Vec<String>, keys: u64, rate: u64, stop: &AtomicBool, samples: &Mutex<LatencySamples>) {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
@@ -106,18 +99,15 @@ fn generate_load(
                     let mut request_ids = Vec::new();
                     while sent < due_count && request_ids.len() < 1024 {
                         let key = (sent * WRITERS + writer) * 7_919 % keys;
-                        let put =
-                            Put { key: key.to_be_bytes().to_vec(), value: vec![1; 100], ..Put::default() };
+                        let put = Put { key: key.to_be_bytes().to_vec(), value: vec![1; 100], ..Put::default() };
                         request_ids.push((sent, pipe.start_write(&[Op::Put(put)]).unwrap()));
                         sent += 1;
                     }
                     for (index, request_id) in request_ids {
                         pipe.finish(request_id).expect("a majority is there");
                         let scheduled_at = Duration::from_micros(index * 1_000_000 * WRITERS / rate);
-                        own_samples.push((
-                            scheduled_at,
-                            started_at.elapsed().saturating_sub(scheduled_at).as_micros() as u64,
-                        ));
+                        own_samples
+                            .push((scheduled_at, started_at.elapsed().saturating_sub(scheduled_at).as_micros() as u64));
                     }
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -131,8 +121,7 @@ fn fill(servers: Vec<String>, keys: u64) {
     let mut pipe = Pipe::connect(Config::new(servers)).unwrap();
     let mut in_flight = std::collections::VecDeque::new();
     for first in (0..keys).step_by(200) {
-        let put =
-            |key: u64| Put { key: key.to_be_bytes().to_vec(), value: vec![7; VALUE_BYTES], ..Put::default() };
+        let put = |key: u64| Put { key: key.to_be_bytes().to_vec(), value: vec![7; VALUE_BYTES], ..Put::default() };
         let ops: Vec<Op> = (first..keys.min(first + 200)).map(|key| Op::Put(put(key))).collect();
         in_flight.push_back(pipe.start_write(&ops).unwrap());
         if in_flight.len() >= 32 {
@@ -164,14 +153,12 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
     let mut servers: Vec<Server> =
         peers.iter().zip(1..).map(|(peer, id)| Server::new(root.path(), id, *peer, &members)).collect();
     let leader = |servers: &[Server]| {
-        let is_leader = |server: &&Server| {
-            server.node.status().is_some_and(|s| s["leader"].as_u64() == Some(server.node.id))
-        };
+        let is_leader =
+            |server: &&Server| server.node.status().is_some_and(|s| s["leader"].as_u64() == Some(server.node.id));
         servers.iter().find(is_leader).map(|server| server.node.id as usize - 1)
     };
     let leader_index = poll_until(TIMEOUT, || leader(&servers)).expect("a leader");
-    poll_until(TIMEOUT, || servers.iter().all(|server| server.node.is_ready()).then_some(()))
-        .expect("all ready");
+    poll_until(TIMEOUT, || servers.iter().all(|server| server.node.is_ready()).then_some(())).expect("all ready");
     let keys = megabytes * (1 << 20) / VALUE_BYTES as u64;
     let started_at = Instant::now();
     fill(vec![servers[leader_index].node.native.clone()], keys);
@@ -192,10 +179,8 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
             let (id, address) = (victim + 1, proxies[victim]);
             request(admin, "POST", &format!("/member/{id}?address={address}&incarnation={incarnation}"));
             let status = servers[leader(&servers)?].node.status()?;
-            let member =
-                status["members"].as_array()?.iter().find(|m| m["id"].as_u64() == Some(id as u64))?;
-            (member["role"] == "voter" && member["incarnation"] == incarnation.as_str())
-                .then(|| started_at.elapsed())
+            let member = status["members"].as_array()?.iter().find(|m| m["id"].as_u64() == Some(id as u64))?;
+            (member["role"] == "voter" && member["incarnation"] == incarnation.as_str()).then(|| started_at.elapsed())
         });
         stop.store(true, Ordering::Relaxed);
         (baseline, rejoin_time)

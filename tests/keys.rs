@@ -18,12 +18,7 @@ impl Shell {
     fn command(&self, line: &str) -> Command {
         let (args, script) = line.split_once(" -- ").unwrap_or((line, ""));
         let mut command = Command::new(QUORATE);
-        command
-            .args(args.split(' '))
-            .arg("--cluster")
-            .arg(&self.0)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        command.args(args.split(' ')).arg("--cluster").arg(&self.0).stdout(Stdio::piped()).stderr(Stdio::piped());
         if !script.is_empty() {
             command.args(["--", "sh", "-c", script]);
         }
@@ -65,8 +60,7 @@ fn key_commands_work_from_a_shell() {
     let events = String::from_utf8(watch.wait_with_output().unwrap().stdout).unwrap();
     assert_eq!(events, "put\tdir/b\tfrom standard input\nput\tdir/c\t2\ndel\tdir/c\n");
 
-    let swap =
-        r#"{"if":[{"key":"a","value":"one"}],"then":[{"put":"a","value":"two"}],"else":[{"get":"a"}]}"#;
+    let swap = r#"{"if":[{"key":"a","value":"one"}],"then":[{"put":"a","value":"two"}],"else":[{"get":"a"}]}"#;
     assert_eq!(shell.run("txn", swap).1, 0);
     let (output, status) = shell.run("txn", swap);
     assert!(status == 3 && output.contains(r#""value":"two""#), "{output}");
@@ -91,8 +85,7 @@ fn a_lock_has_one_holder() {
     }
 
     // If a holder dies, its lock is released when the TTL expires.
-    let mut holder =
-        shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marker.display()), "");
+    let mut holder = shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marker.display()), "");
     poll_until(Duration::from_secs(60), || marker.exists().then_some(())).expect("it has the lock");
     let killed_at = Instant::now();
     holder.kill().unwrap();

@@ -44,12 +44,10 @@ impl Server {
     fn start_with(data: &Path, flags: &[&str]) -> Server {
         let [native, zk, admin] = [(); 3].map(|()| free_port().to_string());
         let mut command = Command::new(QUORATE);
-        command
-            .args(["serve", "--cores", "1", "--native", &native, "--zk", &zk, "--admin", &admin, "--data"]);
+        command.args(["serve", "--cores", "1", "--native", &native, "--zk", &zk, "--admin", &admin, "--data"]);
         let child = command.arg(data).args(flags).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         let server = Server { child, native, zk, admin: admin.parse().unwrap() };
-        let ready =
-            poll_until(TIMEOUT, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()));
+        let ready = poll_until(TIMEOUT, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()));
         ready.expect("a node alone is soon ready");
         server
     }
@@ -116,8 +114,7 @@ fn fill(server: &Server) {
 
 fn check(server: &Server) {
     let mut client = server.client();
-    let result =
-        client.range(Range { key: b"key/".to_vec(), end: b"key0".to_vec(), ..Range::default() }).unwrap();
+    let result = client.range(Range { key: b"key/".to_vec(), end: b"key0".to_vec(), ..Range::default() }).unwrap();
     assert_eq!(result.kvs.len() as u64, KEYS - 1);
     for kv in &result.kvs {
         let key: u64 = String::from_utf8_lossy(&kv.key[4..]).parse().unwrap();
@@ -127,16 +124,11 @@ fn check(server: &Server) {
     let deleted = client.get(b"key/0007").unwrap();
     assert!(deleted.is_none());
     let revision = result.kvs[7].modified - 1;
-    let old_version =
-        client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
+    let old_version = client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
     assert_eq!(old_version.kvs[0].value, value(7, 1));
     assert!(client.lease(LEASE, true).unwrap().keys.contains(&b"key/0005".to_vec()));
     assert_eq!(
-        client
-            .range(Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() })
-            .unwrap()
-            .kvs
-            .len(),
+        client.range(Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() }).unwrap().kvs.len(),
         50
     );
     assert_eq!(server.zk_client().get("/old", false), Some(Ok("a znode".into())));
@@ -160,8 +152,7 @@ fn unpack(version: &str) -> tempfile::TempDir {
 /// Goal: this build opens the directory of any earlier release, and finds all data.
 #[test]
 fn directories_of_all_releases_open() {
-    let releases =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/old/releases")).unwrap();
+    let releases = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/old/releases")).unwrap();
     assert!(!releases.is_empty());
     for line in releases.lines() {
         let version = line.split(' ').next().unwrap();
@@ -210,14 +201,12 @@ fn create_release_archive() {
     let version = std::env::var("QUORATE_KEEP").expect("QUORATE_KEEP names the release");
     let tmp = temp_dir();
     let data = tmp.path().join("data");
-    let output =
-        Command::new(QUORATE).args(["format", "--disk", "200M", "--data"]).arg(&data).output().unwrap();
+    let output = Command::new(QUORATE).args(["format", "--disk", "200M", "--data"]).arg(&data).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let server = Server::start(&data);
     fill(&server);
     check(&server);
     server.stop();
-    let packed =
-        Command::new("tar").arg("-czf").arg(archive(&version)).arg("-C").arg(tmp.path()).arg("data").status();
+    let packed = Command::new("tar").arg("-czf").arg(archive(&version)).arg("-C").arg(tmp.path()).arg("data").status();
     assert!(packed.unwrap().success());
 }

@@ -153,12 +153,10 @@ fn an_operator_runs_a_cluster_by_commands() {
     cluster.set_step("restoring the snapshot as a cluster of one");
     let (native, admin) = (free_port().to_string(), free_port().to_string());
     let data = cluster.dir.join("restored");
-    let flags =
-        ["--data", path_str(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
+    let flags = ["--data", path_str(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
     run_ok(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat());
     assert!(
-        run_failing(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat())
-            .contains("exists already")
+        run_failing(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat()).contains("exists already")
     );
     {
         let _server = Server::start(&flags);
@@ -179,10 +177,9 @@ fn an_operator_runs_a_cluster_by_commands() {
 
     cluster.set_step("damaging a snapshot");
     let original = std::fs::read(&snapshot).unwrap();
-    for (description, offset, expected) in [
-        ("a byte of its state", 700, "damaged"),
-        ("its trailer", original.len() - 4_000, "not a complete snapshot"),
-    ] {
+    for (description, offset, expected) in
+        [("a byte of its state", 700, "damaged"), ("its trailer", original.len() - 4_000, "not a complete snapshot")]
+    {
         let mut corrupted = original.clone();
         corrupted[offset] ^= 4;
         std::fs::write(&second_snapshot, &corrupted).unwrap();
@@ -193,13 +190,9 @@ fn an_operator_runs_a_cluster_by_commands() {
         assert!(!unused_dir.exists(), "a damaged snapshot left a directory behind");
     }
     std::fs::write(&second_snapshot, &original[..original.len() - 4096]).unwrap();
-    assert!(
-        run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot")
-    );
+    assert!(run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot"));
     std::fs::write(&second_snapshot, b"short").unwrap();
-    assert!(
-        run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot")
-    );
+    assert!(run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot"));
     assert!(run_failing(&["snapshot", "verify", "/nonexistent"]).contains("No such file"));
 
     cluster.set_step("asking a cluster without a leader");
@@ -268,10 +261,8 @@ fn a_member_joins_is_promoted_and_leaves() {
     let _server = Server::start(&flags);
     let text = run_ok(&with_cluster(&["member", "add", "4", &peer]));
     assert!(text.contains("learner") && text.contains(&peer) && text.contains(first), "{text}");
-    poll_until(TIMEOUT, || {
-        quorate(&with_cluster(&["member", "promote", "4"])).status.success().then_some(())
-    })
-    .expect("a learner that has caught up is promoted");
+    poll_until(TIMEOUT, || quorate(&with_cluster(&["member", "promote", "4"])).status.success().then_some(()))
+        .expect("a learner that has caught up is promoted");
     assert_eq!(run_ok(&with_cluster(&["member", "list"])).matches("voter").count(), 4);
     let admins: Vec<String> = cluster.nodes().iter().map(|node| node.admin.to_string()).collect();
     let admins = format!("{},{admin}", admins.join(","));
@@ -304,10 +295,7 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
     for line in page.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
             let (name, text) = help.split_once(' ').expect("help has a text");
-            assert!(
-                is_name(name) && !text.is_empty() && !families.contains_key(name),
-                "{name} stands there twice"
-            );
+            assert!(is_name(name) && !text.is_empty() && !families.contains_key(name), "{name} stands there twice");
             help_name = name.to_owned();
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let (name, kind) = kind.split_once(' ').unwrap();
@@ -325,17 +313,13 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
             assert!(value.is_finite() && is_name(name) && seen.insert(series.to_owned()), "{line}");
             for label in labels.split(',').filter(|label| !label.is_empty()) {
                 let (key, text) = label.split_once('=').unwrap_or_else(|| panic!("{line}"));
-                assert!(
-                    is_name(key) && text.starts_with('"') && text.ends_with('"') && text.len() >= 2,
-                    "{line}"
-                );
+                assert!(is_name(key) && text.starts_with('"') && text.ends_with('"') && text.len() >= 2, "{line}");
             }
             let family = families.get_mut(&current).expect("a type comes first");
             let base = match family.kind.as_str() {
-                "histogram" => ["_bucket", "_sum", "_count"]
-                    .into_iter()
-                    .find_map(|end| name.strip_suffix(end))
-                    .unwrap_or(name),
+                "histogram" => {
+                    ["_bucket", "_sum", "_count"].into_iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name)
+                }
                 _ => name,
             };
             assert_eq!(base, current, "{line} stands in another family");
@@ -351,20 +335,8 @@ fn metrics_are_in_prometheus_text_format() {
     let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
     let (data, native, admin, zk) = (tmp.path().join("data"), free_port(), free_port(), free_port());
     let (native, addr, zk) = (native.to_string(), admin.to_string(), zk.to_string());
-    let flags = [
-        "--data",
-        path_str(&data),
-        "--native",
-        &native,
-        "--admin",
-        &addr,
-        "--zk",
-        &zk,
-        "--cores",
-        "4",
-        "--pin",
-        "no",
-    ];
+    let flags =
+        ["--data", path_str(&data), "--native", &native, "--admin", &addr, "--zk", &zk, "--cores", "4", "--pin", "no"];
     let _server = Server::start(&flags);
     let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
     for n in 0..200 {
@@ -412,8 +384,7 @@ fn metrics_are_in_prometheus_text_format() {
         assert!(sum(&families, name, "") >= min, "{name} is {}", sum(&families, name, ""));
     }
     let (fast, request_count) = ("le=\"1.048576\"", "_count{");
-    let [fast, request_count] =
-        [fast, request_count].map(|pattern| sum(&families, "quorate_request_seconds", pattern));
+    let [fast, request_count] = [fast, request_count].map(|pattern| sum(&families, "quorate_request_seconds", pattern));
     assert!(fast * 2.0 >= request_count, "{fast} of {request_count} requests took less than a second");
     assert!(sum(&families, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
     client.put(b"one", b"more").unwrap();
@@ -423,9 +394,7 @@ fn metrics_are_in_prometheus_text_format() {
 #[test]
 fn an_unreachable_node_is_reported_with_a_remedy() {
     let unused_addr = free_port().to_string();
-    for command in
-        [&["status"][..], &["member", "list"], &["transfer"], &["snapshot", "save", "/tmp/never-written"]]
-    {
+    for command in [&["status"][..], &["member", "list"], &["transfer"], &["snapshot", "save", "/tmp/never-written"]] {
         let output = run_failing(&[command, &["--admin", &unused_addr]].concat());
         assert!(output.contains(&unused_addr) && output.contains("check --admin"), "{command:?}: {output}");
     }

@@ -84,15 +84,12 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     };
     // This client connects before the partition and keeps using the old leader.
     let mut old_client = poll_until(RECOVERY_TIMEOUT, || connect(leader).ok()).expect("a healthy cluster");
-    poll_until(RECOVERY_TIMEOUT, || old_client.put(marker_key.as_bytes(), b"before").ok())
-        .expect("a healthy cluster");
+    poll_until(RECOVERY_TIMEOUT, || old_client.put(marker_key.as_bytes(), b"before").ok()).expect("a healthy cluster");
     match kind {
         PartitionKind::LeaderUnplugged => lan.unplug(leader),
         PartitionKind::LeaderIsolated => others.iter().for_each(|other| lan.partition(leader, *other)),
         PartitionKind::LeaderCannotSend => others.iter().for_each(|other| lan.drop_packets(leader, *other)),
-        PartitionKind::LeaderCannotReceive => {
-            others.iter().for_each(|other| lan.drop_packets(*other, leader))
-        }
+        PartitionKind::LeaderCannotReceive => others.iter().for_each(|other| lan.drop_packets(*other, leader)),
         PartitionKind::Bridge => lan.partition(leader, others[0]),
         PartitionKind::AllIsolated => {
             [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| lan.partition(a, b));
@@ -113,8 +110,8 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     if matches!(kind, PartitionKind::Bridge) {
         return; // Either side may lead, because the third node reaches both.
     }
-    let new_leader = poll_until(RECOVERY_TIMEOUT, || lan.leader_among(&others))
-        .expect("a leader among those who reach each other");
+    let new_leader =
+        poll_until(RECOVERY_TIMEOUT, || lan.leader_among(&others)).expect("a leader among those who reach each other");
     // Write through the new leader. If the old leader still serves a read, the result must include this write.
     let mut new_client = poll_until(RECOVERY_TIMEOUT, || connect(new_leader).ok()).expect("the new leader");
     poll_until(RECOVERY_TIMEOUT, || new_client.put(marker_key.as_bytes(), b"after").ok())
@@ -150,8 +147,7 @@ fn time_to_serve(lan: &Lan, ids: &[u8]) -> Duration {
                     Client::connect(config)?.put(format!("mark/{}", node.id).as_bytes(), b"whole again")
                 };
                 let served = poll_until(RECOVERY_TIMEOUT, || write().ok().filter(|_| node.is_ready()));
-                served
-                    .unwrap_or_else(|| panic!("node {} does not serve after {RECOVERY_TIMEOUT:?}", node.id));
+                served.unwrap_or_else(|| panic!("node {} does not serve after {RECOVERY_TIMEOUT:?}", node.id));
             });
         }
     });
@@ -243,9 +239,6 @@ fn partitions_of_every_shape_and_length_heal() {
     heal_times.sort();
     let late_count = heal_times.iter().filter(|elapsed| **elapsed > HEAL_TIME_IDLE).count();
     let (Some(worst), median) = (heal_times.last(), heal_times.get(heal_times.len() / 2)) else { return };
-    println!(
-        "{} partitions: every node served again after {median:?} (median), {worst:?} (worst)",
-        heal_times.len()
-    );
+    println!("{} partitions: every node served again after {median:?} (median), {worst:?} (worst)", heal_times.len());
     assert_eq!(late_count, 0, "so many took longer than {HEAL_TIME_IDLE:?} (QUORATE_SEED={seed})");
 }

@@ -31,8 +31,7 @@ impl Server {
     fn start(dir: &Path, extra_args: &[&str]) -> Server {
         let (native, admin, log) = (free_port().to_string(), free_port(), dir.join("log"));
         let (data, addr) = (dir.join("data"), admin.to_string());
-        let mut args =
-            vec!["--data", data.to_str().unwrap(), "--native", &native, "--admin", &addr, "--cores", "1"];
+        let mut args = vec!["--data", data.to_str().unwrap(), "--native", &native, "--admin", &addr, "--cores", "1"];
         args.extend(["--log", "error"]); // Audit lines are logged at any level.
         args.extend(extra_args);
         if !data.exists() {
@@ -75,8 +74,7 @@ fn request(addr: SocketAddr, ca: &Path, credentials: Option<&Credentials>, call:
     let stream = TcpStream::connect(addr).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let identity = credentials.map(|credentials| (&*credentials.cert, &*credentials.key));
-    let mut socket =
-        Socket::new(stream, "127.0.0.1", Some(&tls::client_config(ca, identity).unwrap())).unwrap();
+    let mut socket = Socket::new(stream, "127.0.0.1", Some(&tls::client_config(ca, identity).unwrap())).unwrap();
     write!(socket, "{call} HTTP/1.1\r\nConnection: close\r\n\r\n").unwrap();
     let mut response = Vec::new();
     socket.read_to_end(&mut response).unwrap();
@@ -142,8 +140,7 @@ fn each_call_requires_its_permission() {
     // Create a snapshot, so that an unauthorized download would have something to return.
     poll_until(TIMEOUT, || {
         request(addr, &authority.ca, callers[5].credentials.as_ref(), "POST /snapshot");
-        (request(addr, &authority.ca, callers[5].credentials.as_ref(), "GET /snapshot").0 == 200)
-            .then_some(())
+        (request(addr, &authority.ca, callers[5].credentials.as_ref(), "GET /snapshot").0 == 200).then_some(())
     })
     .expect("a snapshot");
 
@@ -152,8 +149,7 @@ fn each_call_requires_its_permission() {
     assert!(metrics.contains("quorate_certificate_ends_seconds{what=\"certificate\",file="), "{metrics}");
 
     let calls = ENDPOINTS.iter().map(|call| (call.name.replace("ID", "9"), call.permission));
-    let pages =
-        COMMANDS.iter().map(|(name, _, permission)| (format!("GET /commands/{name}"), Some(*permission)));
+    let pages = COMMANDS.iter().map(|(name, _, permission)| (format!("GET /commands/{name}"), Some(*permission)));
     let list = ("GET /commands".to_owned(), Some(Permission::View));
     for (call, permission) in calls.chain([list]).chain(pages) {
         for caller in &callers {
@@ -227,8 +223,7 @@ fn slow_connections_do_not_delay_probes() {
     let tmp = temp_dir();
     let node = Server::start(tmp.path(), &["--zk", "off"]);
     poll_until(TIMEOUT, || TcpStream::connect(node.admin).ok()).expect("the node listens");
-    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
-        .expect("the node is ready");
+    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
     let probe = |path: &str| {
         let sent_at = Instant::now();
         let mut stream = TcpStream::connect(node.admin).unwrap();
@@ -254,8 +249,7 @@ fn slow_connections_do_not_delay_probes() {
     // Each slow client sent ten bytes per second, which must not extend its request timeout.
     for mut stream in slow {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let is_open =
-            matches!(stream.read(&mut [0; 64]), Err(e) if e.kind() == std::io::ErrorKind::WouldBlock);
+        let is_open = matches!(stream.read(&mut [0; 64]), Err(e) if e.kind() == std::io::ErrorKind::WouldBlock);
         assert!(!is_open, "it is still waited for");
     }
 }
@@ -265,12 +259,10 @@ fn slow_connections_do_not_delay_probes() {
 fn admin_token_is_required_if_no_permissions_are_configured() {
     let tmp = temp_dir();
     let node = Server::start(tmp.path(), &["--zk", "off"]);
-    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
-        .expect("the node is ready");
+    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
     let response = |call: &str, headers: &str| {
         let (method, path) = call.split_once(' ').unwrap();
-        String::from_utf8_lossy(&support::cluster::request_with_headers(node.admin, method, path, headers))
-            .into_owned()
+        String::from_utf8_lossy(&support::cluster::request_with_headers(node.admin, method, path, headers)).into_owned()
     };
     let is_denied = |call: &str, headers: &str| response(call, headers).starts_with("HTTP/1.1 403");
     for call in &ENDPOINTS {
@@ -278,19 +270,11 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
             let needs_token = call.permission.is_some_and(|permission| permission != Permission::View);
             assert_eq!(is_denied(call.name, headers), needs_token, "{}", call.name);
         }
-        assert_eq!(
-            is_denied(call.name, "X-Quorate-Check: 1\r\n"),
-            call.permission.is_some(),
-            "{}",
-            call.name
-        );
+        assert_eq!(is_denied(call.name, "X-Quorate-Check: 1\r\n"), call.permission.is_some(), "{}", call.name);
     }
-    let challenge: serde_json::Value =
-        serde_json::from_str(response("GET /log", "").lines().last().unwrap()).unwrap();
+    let challenge: serde_json::Value = serde_json::from_str(response("GET /log", "").lines().last().unwrap()).unwrap();
     let token = std::fs::read_to_string(challenge["token_file"].as_str().unwrap()).unwrap();
-    assert!(
-        ENDPOINTS.iter().all(|call| !is_denied(call.name, &format!("Authorization: Bearer {token}\r\n")))
-    );
+    assert!(ENDPOINTS.iter().all(|call| !is_denied(call.name, &format!("Authorization: Bearer {token}\r\n"))));
     assert!(!is_denied(&format!("GET /data/keys?token={token}"), ""));
     let log = get(node.admin, "/log");
     assert!(log.contains("GET /data/keys") && !log.contains(&token), "{log}");
@@ -300,8 +284,7 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
 #[test]
 fn a_command_does_not_send_the_admin_token() {
     let impostor = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (addr, (requests, receiver)) =
-        (impostor.local_addr().unwrap().to_string(), std::sync::mpsc::channel());
+    let (addr, (requests, receiver)) = (impostor.local_addr().unwrap().to_string(), std::sync::mpsc::channel());
     std::thread::spawn(move || {
         for mut stream in impostor.incoming().flatten() {
             let (mut request, body) = ([0; 4096], r#"{"error":"no","token_file":"/none","nonce":"1"}"#);
@@ -320,18 +303,15 @@ fn a_command_does_not_send_the_admin_token() {
 #[test]
 fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
     let (tmp, etcd) = (temp_dir(), free_port());
-    let node =
-        Server::start(tmp.path(), &["--zk", "off", "--etcd", &etcd.to_string(), "--connections", "32"]);
-    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
-        .expect("the node is ready");
+    let node = Server::start(tmp.path(), &["--zk", "off", "--etcd", &etcd.to_string(), "--connections", "32"]);
+    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
     let is_served = |mut stream: &TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(b"GET /version HTTP/1.1\r\n\r\n").is_ok()
             && stream.read(&mut [0; 4096]).is_ok_and(|length| length > 0)
     };
     let connect = |index| Some(TcpStream::connect(etcd).unwrap()).filter(|new| is_served(new)).ok_or(index);
-    let streams: Vec<TcpStream> =
-        (0..200).map(connect).collect::<Result<_, _>>().expect("each new client is served");
+    let streams: Vec<TcpStream> = (0..200).map(connect).collect::<Result<_, _>>().expect("each new client is served");
     let open: Vec<usize> = (0..200).filter(|index| is_served(&streams[*index])).collect();
     assert_eq!(open, Vec::from_iter((0..28).chain(196..200)));
 }

@@ -118,13 +118,11 @@ fn a_file_system_without_direct_writes_is_reported() {
     let tmp = temp_dir();
     let mount_point = tmp.path().join("ramfs");
     std::fs::create_dir(&mount_point).unwrap();
-    let mounted =
-        Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point).stderr(Stdio::null()).status();
+    let mounted = Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point).stderr(Stdio::null()).status();
     if !mounted.is_ok_and(|status| status.success()) {
         return println!("skipped: mounting takes root");
     }
-    let stderr =
-        std::panic::catch_unwind(|| expect_failure(&mut serve(&[QUORATE], &mount_point.join("data"), &[])));
+    let stderr = std::panic::catch_unwind(|| expect_failure(&mut serve(&[QUORATE], &mount_point.join("data"), &[])));
     assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
     assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
 }

@@ -26,11 +26,7 @@ fn non_test_code(path: &Path) -> String {
         let part = part.as_os_str().to_string_lossy();
         part == "tests" || part == "tests.rs" || part.ends_with("_tests.rs")
     });
-    if is_test_file {
-        String::new()
-    } else {
-        text.split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned()
-    }
+    if is_test_file { String::new() } else { text.split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned() }
 }
 
 fn all_sources() -> BTreeMap<String, String> {
@@ -77,10 +73,8 @@ fn simulated_code_is_deterministic() {
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap();
             for call in NONDETERMINISTIC_APIS.iter().filter(|call| code.contains(**call)) {
-                violations.push(format!(
-                    "src/{file}:{}: `{call}` belongs into `runtime`, `client` or `tools`",
-                    number + 1
-                ));
+                violations
+                    .push(format!("src/{file}:{}: `{call}` belongs into `runtime`, `client` or `tools`", number + 1));
             }
         }
     }

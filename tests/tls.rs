@@ -80,12 +80,7 @@ fn quorate(args: &[String]) -> Output {
 }
 
 /// Connects a native client over TLS. Starts new attempts until `timeout` has passed, and lets each attempt finish.
-fn connect(
-    native: SocketAddr,
-    ca: &Path,
-    identity: Option<&Credentials>,
-    timeout: Duration,
-) -> Result<Client, String> {
+fn connect(native: SocketAddr, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> Result<Client, String> {
     let identity = identity.map(|credentials| (&*credentials.cert, &*credentials.key));
     let tls = Tls::load(ca, identity).map_err(|e| e.to_string())?;
     let mut config = Config::new([native.to_string()]).tls(tls).timeout(timeout);
@@ -116,8 +111,7 @@ fn session(zk: SocketAddr, ca: &Path, credentials: &Credentials) -> Socket {
     let stream = TcpStream::connect(zk).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let identity = Some((&*credentials.cert, &*credentials.key));
-    let mut socket =
-        Socket::new(stream, "127.0.0.1", Some(&tls::client_config(ca, identity).unwrap())).unwrap();
+    let mut socket = Socket::new(stream, "127.0.0.1", Some(&tls::client_config(ca, identity).unwrap())).unwrap();
     let connect = who_am_i();
     socket.write_all(&connect[..49]).unwrap();
     read_frame(&mut socket);
@@ -151,16 +145,8 @@ fn check_x509_acls(zk: SocketAddr, ca: &Path, ann: &Credentials, bob: &Credentia
     let all_permissions = 31i32.to_be_bytes();
     let create_record = |path: &str, scheme: &str, id: &str| {
         let acl_count = 1i32.to_be_bytes();
-        [
-            &string(path)[..],
-            &string("data"),
-            &acl_count,
-            &all_permissions,
-            &string(scheme),
-            &string(id),
-            &[0; 4],
-        ]
-        .concat()
+        [&string(path)[..], &string("data"), &acl_count, &all_permissions, &string(scheme), &string(id), &[0; 4]]
+            .concat()
     };
     let read_record = |path: &str| [&string(path)[..], &[0]].concat();
     let (mut ann, mut bob) = (session(zk, ca, ann), session(zk, ca, bob));
@@ -174,8 +160,7 @@ fn check_x509_acls(zk: SocketAddr, ca: &Path, ann: &Credentials, bob: &Credentia
     assert_eq!(read_codes(&mut bob), [-102, 0, 0]);
     assert_eq!(zk_call(&mut bob, create, &create_record("/hers/more", "world", "anyone")).0, -102);
     let (err, list) = zk_call(&mut bob, get_acl, &string("/his"));
-    let expected =
-        [&1i32.to_be_bytes()[..], &all_permissions, &string("x509"), &string("CN=bob,O=acme")].concat();
+    let expected = [&1i32.to_be_bytes()[..], &all_permissions, &string("x509"), &string("CN=bob,O=acme")].concat();
     assert_eq!((err, &list[..expected.len()]), (0, &expected[..]), "of his ids only the proven one counts");
 }
 
@@ -218,8 +203,7 @@ fn check_doors_with_tls(runtime: &str) {
     assert!(client.get(b"key-1999").unwrap().is_some());
 
     // Rejected clients.
-    let expected_error =
-        |rejection: Result<Client, String>| rejection.err().expect("the client must be refused");
+    let expected_error = |rejection: Result<Client, String>| rejection.err().expect("the client must be refused");
     let rejection =
         |ca: &Path, credentials| expected_error(connect(native, ca, credentials, Duration::from_millis(500)));
     assert!(rejection(&untrusted.ca, Some(&ann)).contains("another authority"));
@@ -255,15 +239,7 @@ fn check_doors_with_tls(runtime: &str) {
 
     // ZooKeeper's door: clients are identified by their certificates.
     let mut openssl = Command::new("openssl");
-    openssl.args([
-        "s_client",
-        "-quiet",
-        "-no_ign_eof",
-        "-connect",
-        &zk.to_string(),
-        "-verify_return_error",
-        "-CAfile",
-    ]);
+    openssl.args(["s_client", "-quiet", "-no_ign_eof", "-connect", &zk.to_string(), "-verify_return_error", "-CAfile"]);
     openssl.arg(&trusted.ca).arg("-cert").arg(&ann.cert).arg("-key").arg(&ann.key);
     openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = openssl.spawn().unwrap();
@@ -336,11 +312,8 @@ fn unusable_certificates_are_rejected_at_startup() {
         (&good, &good.key, vec![], "certificate"),
         (&good, &trusted.ca, cluster_flags, "node-1.quorate"),
     ] {
-        let mut args = flags(&[
-            ("data", &dir.join("data").display()),
-            ("native", &free_port()),
-            ("admin", &free_port()),
-        ]);
+        let mut args =
+            flags(&[("data", &dir.join("data").display()), ("native", &free_port()), ("admin", &free_port())]);
         args.insert(0, "serve".into());
         args.extend(flags(&[("zk", &"off")]));
         args.extend(tls_flags(credentials, ca));
@@ -359,17 +332,11 @@ fn peers_authenticate_each_other() {
     let trusted = Authority::new(dir, "ours");
     let peers: Vec<SocketAddr> = (0..3).map(|_| free_port()).collect();
     let natives: Vec<SocketAddr> = (0..3).map(|_| free_port()).collect();
-    let members: Vec<String> =
-        peers.iter().zip(1..).map(|(endpoint, id)| format!("{id}={endpoint}")).collect();
+    let members: Vec<String> = peers.iter().zip(1..).map(|(endpoint, id)| format!("{id}={endpoint}")).collect();
     let (members, cluster) = (members.join(","), "0123456789abcdef0123456789abcdef");
     let credentials: Vec<Credentials> = (1..=3)
         .map(|id| {
-            trusted.issue(
-                &format!("n{id}"),
-                &format!("/CN=n{id}"),
-                &format!("IP:127.0.0.1,DNS:node-{id}.quorate"),
-                10,
-            )
+            trusted.issue(&format!("n{id}"), &format!("/CN=n{id}"), &format!("IP:127.0.0.1,DNS:node-{id}.quorate"), 10)
         })
         .collect();
     let ann = trusted.issue("ann", "/CN=ann", "IP:127.0.0.1", 10);
@@ -392,10 +359,8 @@ fn peers_authenticate_each_other() {
         let output = quorate(&[vec!["format".into()], args.clone()].concat());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    let mut nodes: Vec<Option<Server>> =
-        node_args.iter().map(|args| Some(Server::start(dir, args))).collect();
-    let endpoint =
-        |index: usize| connect(natives[index], &trusted.ca, Some(&ann), TIMEOUT).expect("it serves");
+    let mut nodes: Vec<Option<Server>> = node_args.iter().map(|args| Some(Server::start(dir, args))).collect();
+    let endpoint = |index: usize| connect(natives[index], &trusted.ca, Some(&ann), TIMEOUT).expect("it serves");
     // Retry, because requests fail during elections, which are more frequent on a slow machine.
     let put = |client: &mut Client, key: &str| {
         poll_until(TIMEOUT, || client.put(key.as_bytes(), &[b'v'; 2_000]).ok()).expect("a majority");
@@ -417,19 +382,9 @@ fn peers_authenticate_each_other() {
         let mut bytes = Vec::new();
         let cluster = ClusterId(u128::from_str_radix(cluster, 16).unwrap());
         let (from, to) = (MemberId { id: NodeId(from), incarnation: Incarnation(7) }, NodeId(1));
-        let peer_state =
-            PeerState { boot: BootCount(1 << 47), promised: Epoch(0), last_index: Index(0), max_level: 1 };
-        Hello {
-            cluster,
-            from,
-            to,
-            peer_state,
-            connection_seq: 1,
-            address: None,
-            nonce: None,
-            signature: None,
-        }
-        .encode(&mut bytes);
+        let peer_state = PeerState { boot: BootCount(1 << 47), promised: Epoch(0), last_index: Index(0), max_level: 1 };
+        Hello { cluster, from, to, peer_state, connection_seq: 1, address: None, nonce: None, signature: None }
+            .encode(&mut bytes);
         bytes
     };
     let is_rejected = |identity: Option<&Credentials>, bytes: &[u8]| {
@@ -437,8 +392,7 @@ fn peers_authenticate_each_other() {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let identity = identity.map(|credentials| (&*credentials.cert, &*credentials.key));
         let mut socket =
-            Socket::new(stream, "127.0.0.1", Some(&tls::client_config(&trusted.ca, identity).unwrap()))
-                .unwrap();
+            Socket::new(stream, "127.0.0.1", Some(&tls::client_config(&trusted.ca, identity).unwrap())).unwrap();
         let _ = socket.write_all(bytes);
         match socket.read(&mut [0; 64]) {
             Ok(count) => count == 0,

@@ -24,12 +24,7 @@ fn binary_path(name: &str) -> PathBuf {
 }
 
 /// Kills these nodes in turn, and restarts each with another build.
-fn rolling_restart(
-    cluster: &mut Cluster,
-    writers: &WriterPool,
-    name: &str,
-    ids: std::ops::RangeInclusive<u64>,
-) {
+fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, name: &str, ids: std::ops::RangeInclusive<u64>) {
     let program = if name == HELD_LEVEL_BUILD { held_level_script(cluster) } else { binary_path(name) };
     for id in ids {
         cluster.set_step(format!("starting node {id} as {name}"));
@@ -41,11 +36,7 @@ fn rolling_restart(
         writers.time_to_ack(RECOVERY_TIMEOUT);
     }
     writers.while_paused(|| cluster.assert_equal_states());
-    println!(
-        "rolled to {name}; feature levels {:?}; {} writes acknowledged",
-        levels(cluster),
-        writers.acks()
-    );
+    println!("rolled to {name}; feature levels {:?}; {} writes acknowledged", levels(cluster), writers.acks());
 }
 
 /// Writes a script that runs this release with `--hold-feature-level`. The older `quorate dev` would reject that key in the
@@ -74,12 +65,9 @@ fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, 
     cluster.restart_as(3, Some(&binary_path(older)));
     let expected = format!("the cluster is at feature level {level}, this build knows levels up to");
     let logged = poll_until(RECOVERY_TIMEOUT, || cluster.log_of(3).contains(&expected).then_some(()));
-    logged
-        .unwrap_or_else(|| panic!("an older build does not say why it cannot go on:\n{}", cluster.log_of(3)));
-    poll_until(RECOVERY_TIMEOUT, || {
-        (!support::cluster::is_node(cluster.node(3).pid, &cluster.dir)).then_some(())
-    })
-    .expect("it stops");
+    logged.unwrap_or_else(|| panic!("an older build does not say why it cannot go on:\n{}", cluster.log_of(3)));
+    poll_until(RECOVERY_TIMEOUT, || (!support::cluster::is_node(cluster.node(3).pid, &cluster.dir)).then_some(()))
+        .expect("it stops");
     cluster.restart_as(3, Some(&binary_path(newer)));
     cluster.await_ready(&[3]);
     writers.time_to_ack(RECOVERY_TIMEOUT);

@@ -56,8 +56,7 @@ impl Drop for ScratchFile {
 
 pub fn run(args: Args) -> Result<(), String> {
     let path = args.dir.join(format!("append-{}.scratch", std::process::id()));
-    let describe_error =
-        |e: io::Error| format!("{}: {e}; pass --dir of a disk that takes O_DIRECT", path.display());
+    let describe_error = |e: io::Error| format!("{}: {e}; pass --dir of a disk that takes O_DIRECT", path.display());
     let _scratch = ScratchFile(path.clone());
     let file = OpenOptions::new()
         .write(true)
@@ -99,22 +98,13 @@ struct Measurement {
     cpu_us: f64,
 }
 
-fn measure(
-    file: &File,
-    size: u64,
-    len: usize,
-    depth: u32,
-    mode: SyncMode,
-    secs: f64,
-) -> io::Result<Measurement> {
+fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs: f64) -> io::Result<Measurement> {
     let mut ring: IoUring =
         IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_coop_taskrun().build(32)?;
     let blocks: Vec<Block> = (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; len])).collect();
     if mode == SyncMode::DsyncFixed {
-        let iovecs: Vec<libc::iovec> = blocks
-            .iter()
-            .map(|b| libc::iovec { iov_base: b.padded().as_ptr() as *mut _, iov_len: len })
-            .collect();
+        let iovecs: Vec<libc::iovec> =
+            blocks.iter().map(|b| libc::iovec { iov_base: b.padded().as_ptr() as *mut _, iov_len: len }).collect();
         // SAFETY: `blocks` outlives the ring's use of them: every write is awaited before this function ends.
         unsafe { ring.submitter().register_buffers(&iovecs)? };
         ring.submitter().register_files(&[file.as_raw_fd()])?;

@@ -120,12 +120,8 @@ impl ApplyHarness<'_> {
     /// Applies as many commands as the server does in one turn. Returns the unapplied rest of `body`.
     fn turn<'b>(&mut self, body: &'b [u8]) -> Result<&'b [u8], String> {
         self.index += 1;
-        let ctx = ApplyContext {
-            index: Index(self.index),
-            wall_ms: 0,
-            ticks: Nanos(self.index),
-            ..ApplyContext::default()
-        };
+        let ctx =
+            ApplyContext { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..ApplyContext::default() };
         let (mut rest, mut unprefetched_len, mut applied) = (body, body.len(), 0);
         let copied_before = self.machine.copied_pages();
         let mut copied = 0;
@@ -138,10 +134,7 @@ impl ApplyHarness<'_> {
                 copied = (self.machine.copied_pages() - copied_before) as usize;
             }
             let command = Command::decode(&mut rest).ok_or("no command")?;
-            while self
-                .machine
-                .apply(&ctx, &command, true, &mut self.effects)
-                .map_err(|error| error.to_string())?
+            while self.machine.apply(&ctx, &command, true, &mut self.effects).map_err(|error| error.to_string())?
                 == ApplyResult::Pending
             {}
             applied += 1;
@@ -160,8 +153,7 @@ impl ApplyHarness<'_> {
         let turn_cpu_secs = &mut self.turn_cpu_secs;
         let mean = turn_cpu_secs.iter().sum::<f64>() * 1e9 / self.puts as f64;
         turn_cpu_secs.sort_by(f64::total_cmp);
-        let quantile_us =
-            |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
+        let quantile_us = |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
         let (records, bytes) = self.machine.size();
         println!(
             "{label}: {mean:.0} ns per put; turns of {:.0} us in the middle, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \

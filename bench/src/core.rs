@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
-use quorate_base::{
-    BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
-};
+use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
 use quorate_journal::{ExpectedOwner, Params, format, open};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
@@ -121,10 +119,8 @@ impl StageGroup for BenchNode {
 
 pub fn run(args: Args) -> Result<(), String> {
     let to_text = |e: &dyn std::fmt::Display| e.to_string();
-    let listeners: Vec<TcpListener> = (0..args.nodes)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<_, _>>()
-        .map_err(|e| to_text(&e))?;
+    let listeners: Vec<TcpListener> =
+        (0..args.nodes).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>().map_err(|e| to_text(&e))?;
     let addresses: Vec<SocketAddr> = listeners.iter().map(|l| l.local_addr().expect("bound")).collect();
     let members = addresses.iter().enumerate();
     let config = Membership::new(
@@ -166,25 +162,13 @@ pub fn run(args: Args) -> Result<(), String> {
             let (core, mut edge_channels, _admin) =
                 CoreStages::new(runtime::now(), journal, &mut files, &tuning, 1).expect("wire");
             let waker = LoopWaker::new().expect("doorbell");
-            let setup = LoopSetup {
-                listeners: vec![(Listener::PEERS, listener)],
-                dir: Some(dir),
-                ..LoopSetup::new(waker)
-            };
+            let setup =
+                LoopSetup { listeners: vec![(Listener::PEERS, listener)], dir: Some(dir), ..LoopSetup::new(waker) };
             let mut payload = register::encode_write(7, 7);
             payload.resize(bytes, 0);
             let channels = edge_channels.remove(0);
-            let bench = BenchNode {
-                core,
-                channels,
-                origin,
-                sent: 0,
-                completed,
-                stop,
-                outstanding,
-                payload,
-                finished: false,
-            };
+            let bench =
+                BenchNode { core, channels, origin, sent: 0, completed, stop, outstanding, payload, finished: false };
             let bench = runtime::run(Runtime::Ring, setup, bench).expect("loop");
             let status = bench.core.order.status(runtime::now());
             (status, thread_cpu_secs())

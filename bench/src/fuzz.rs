@@ -16,9 +16,7 @@ use quorate_base::{
 };
 use quorate_journal::message::{Base, HardState};
 use quorate_journal::snapshot::Trailer;
-use quorate_journal::{
-    BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, Frame, Kind, Superblock, superblock,
-};
+use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, Frame, Kind, Superblock, superblock};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -67,8 +65,7 @@ pub fn run(args: Args) -> Result<(), String> {
         println!("{}", names());
         return Ok(());
     }
-    let mut targets =
-        TARGETS.iter().filter(|target| args.name == "all" || target.name == args.name).peekable();
+    let mut targets = TARGETS.iter().filter(|target| args.name == "all" || target.name == args.name).peekable();
     if targets.peek().is_none() {
         return Err(format!("no decoder `{}`; there are: all, {}", args.name, names()));
     }
@@ -209,8 +206,7 @@ fn fuzz_frame(rng: &mut Rng) -> bool {
         ..Frame::new(kind, Index(edge_case_u64(rng)))
     };
     let location = quorate_journal::BatchLocation { file: 1, slot: 2, page: 3 };
-    let headers =
-        (0..=rng.below(30)).map(|_| quorate_journal::HeadCopy::new(random_batch(rng).header(), location));
+    let headers = (0..=rng.below(30)).map(|_| quorate_journal::HeadCopy::new(random_batch(rng).header(), location));
     let mut bytes = frame.encode(&headers.collect()).to_vec();
     corrupt(rng, &mut bytes);
     if rng.chance(0.5) {

@@ -140,9 +140,7 @@ fn stop_signals() -> libc::sigset_t {
     unsafe {
         let mut set = std::mem::zeroed();
         libc::sigemptyset(&mut set);
-        [libc::SIGTERM, libc::SIGINT]
-            .iter()
-            .for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
+        [libc::SIGTERM, libc::SIGINT].iter().for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
         set
     }
 }

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_base::ports::{BlockingDisk, Disk, DiskEvent, DiskFault, File};
 use quorate_base::{
-    Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE,
-    checksum,
+    Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE, checksum,
 };
 use quorate_journal::message::{StoreIn, StoreOut};
 use quorate_journal::{self as journal, Batch, BatchBuilder, ExpectedOwner, Params};
@@ -66,11 +65,7 @@ pub fn seal(args: SealArgs) -> Result<(), String> {
     seal_rates.sort_by(f64::total_cmp);
     checksum_rates.sort_by(f64::total_cmp);
     let (seal, crc) = (seal_rates[2] / 1e9, checksum_rates[2] / 1e9);
-    println!(
-        "batch of {bytes} bytes, records of {} bytes (padded to {}), median of 5",
-        args.record,
-        record.len()
-    );
+    println!("batch of {bytes} bytes, records of {} bytes (padded to {}), median of 5", args.record, record.len());
     println!("seal (copy, CRC32C, chain)  {seal:6.2} GB/s");
     println!("plain CRC32C                {crc:6.2} GB/s");
     println!("ratio                       {:6.2}", seal / crc);

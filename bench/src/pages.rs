@@ -181,9 +181,7 @@ fn measure(args: &Args, case: &Case, log: &File, pages: &File) -> io::Result<Val
         if case.log {
             groups.push(("log", vec![scope.spawn(move || run_log_writer(log, args.log_rate * 1e6, window))]));
         }
-        for (is_write, stream, counter) in
-            [(true, case.writes, &counters[0]), (false, case.reads, &counters[1])]
-        {
+        for (is_write, stream, counter) in [(true, case.writes, &counters[0]), (false, case.reads, &counters[1])] {
             let Some(stream) = stream else { continue };
             let spawn = |_| scope.spawn(move || run_stream(pages, size, stream, is_write, counter, window));
             groups.push((if is_write { "writes" } else { "reads" }, (0..stream.depth).map(spawn).collect()));

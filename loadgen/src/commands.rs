@@ -32,8 +32,8 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         }
         Command::Verify(args) => verify_command(&args),
         Command::Idle(args) => {
-            let metrics = crate::sessions::run(&args)
-                .map_err(|error| Failure::new(Exit::Partial, error.to_string()))?;
+            let metrics =
+                crate::sessions::run(&args).map_err(|error| Failure::new(Exit::Partial, error.to_string()))?;
             print!("{metrics}");
             Ok(Exit::Success)
         }
@@ -158,8 +158,8 @@ fn job_command(
     let mut result = crate::jobs::run(plan, job).map_err(Failure::from)?;
     if let Some(ceiling) = ceiling {
         let client_bound = result.metrics.get("ops_per_s").and_then(serde_json::Value::as_f64);
-        let client_bound = client_bound
-            .is_some_and(|ops| ops > ceiling.ops_per_s * crate::load::ceiling::CLIENT_BOUND_FRACTION);
+        let client_bound =
+            client_bound.is_some_and(|ops| ops > ceiling.ops_per_s * crate::load::ceiling::CLIENT_BOUND_FRACTION);
         result.metrics.insert("ceiling".into(), serde_json::json!(ceiling));
         result.metrics.insert("client_bound".into(), client_bound.into());
     }
@@ -180,11 +180,7 @@ fn job_command(
 }
 
 /// Concatenates the per-thread history files and verifies the result.
-fn check_history(
-    path: &Path,
-    parts: &[PathBuf],
-    keep_file: bool,
-) -> Result<crate::check::verify::Report, String> {
+fn check_history(path: &Path, parts: &[PathBuf], keep_file: bool) -> Result<crate::check::verify::Report, String> {
     let path_error = |error: std::io::Error| format!("{}: {error}", path.display());
     let mut merged = File::create(path).map_err(path_error)?;
     for part in parts {

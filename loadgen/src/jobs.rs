@@ -30,9 +30,7 @@ use serde_json::{Map, Value, json};
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::cluster::procfs::{self, MachineStats, Usage};
-use crate::load::pool::{
-    ClientProtocol, consul::ConsulClient, etcd::EtcdClient, native::NativeClient, zk::ZkClient,
-};
+use crate::load::pool::{ClientProtocol, consul::ConsulClient, etcd::EtcdClient, native::NativeClient, zk::ZkClient};
 use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
@@ -149,11 +147,8 @@ impl UsageMeter {
     fn stop(&self, plan: &Plan, clock: Clock, ops: u64, metrics: &mut Map<String, Value>) {
         let secs = (clock.now() - self.start) as f64 / 1e9;
         let per_op = |cpu: u64| if ops == 0 { Value::Null } else { round(cpu as f64 / ops as f64) };
-        let usages: Vec<(u32, Usage, Usage)> = self
-            .servers
-            .iter()
-            .filter_map(|&(pid, before)| Some((pid, before?, procfs::usage(pid)?)))
-            .collect();
+        let usages: Vec<(u32, Usage, Usage)> =
+            self.servers.iter().filter_map(|&(pid, before)| Some((pid, before?, procfs::usage(pid)?))).collect();
         if !usages.is_empty() {
             let cpu: u64 = usages.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
             metrics.insert("server_cpu_us_per_op".into(), per_op(cpu));

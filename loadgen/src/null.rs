@@ -33,12 +33,7 @@ pub struct Stall {
     pub duration: Duration,
 }
 
-pub fn serve(
-    protocol: Protocol,
-    listener: TcpListener,
-    value_size: usize,
-    stall: Option<Stall>,
-) -> io::Result<()> {
+pub fn serve(protocol: Protocol, listener: TcpListener, value_size: usize, stall: Option<Stall>) -> io::Result<()> {
     match protocol {
         Protocol::Zk => serve_with::<zk::ZkResponder>(listener, value_size, stall),
         Protocol::Native => serve_with::<native::NativeResponder>(listener, value_size, stall),
@@ -56,11 +51,7 @@ struct Connection<A> {
 
 const LISTENER_TOKEN: usize = usize::MAX;
 
-fn serve_with<A: Responder>(
-    listener: TcpListener,
-    value_size: usize,
-    stall: Option<Stall>,
-) -> io::Result<()> {
+fn serve_with<A: Responder>(listener: TcpListener, value_size: usize, stall: Option<Stall>) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let mut poll = Poll::open()?;
     poll.add(&listener, LISTENER_TOKEN, false)?;

@@ -42,15 +42,9 @@ impl FromStr for Phase {
     fn from_str(text: &str) -> Result<Phase, String> {
         let syntax_error = || format!("{text:?} is not SECONDS@RATE, such as 10@5000");
         let (secs, rate) = text.split_once('@').ok_or_else(syntax_error)?;
-        let phase = Phase {
-            secs: secs.parse().map_err(|_| syntax_error())?,
-            rate: rate.parse().map_err(|_| syntax_error())?,
-        };
-        if phase.secs > 0 && phase.rate > 0.0 && phase.rate.is_finite() {
-            Ok(phase)
-        } else {
-            Err(syntax_error())
-        }
+        let phase =
+            Phase { secs: secs.parse().map_err(|_| syntax_error())?, rate: rate.parse().map_err(|_| syntax_error())? };
+        if phase.secs > 0 && phase.rate > 0.0 && phase.rate.is_finite() { Ok(phase) } else { Err(syntax_error()) }
     }
 }
 
@@ -150,9 +144,7 @@ impl Plan {
             return Err("--check and --batch exclude each other: a history has one key a line".into());
         }
         if check && load.no_preload {
-            return Err(
-                "--check needs the preload: every value must have been written within the history".into()
-            );
+            return Err("--check needs the preload: every value must have been written within the history".into());
         }
         let mut plan = Plan::from_args(target_args, load)?;
         if check && plan.writes != WriteKind::Update {
@@ -172,19 +164,13 @@ impl Plan {
             plan.fault = Some(Fault { harm: fault_kind, at: at_secs, pause_secs, command });
         }
         let fault_kind = plan.fault.as_ref().and_then(|fault| fault.harm).or(plan.harm);
-        if fault_kind.is_some_and(FaultKind::needs_restart)
-            && (plan.nodes.len() < 2 || fault.restart_cmd.is_none())
-        {
+        if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < 2 || fault.restart_cmd.is_none()) {
             return Err("this fault needs --cluster with several nodes, and --restart-cmd".into());
         }
         if let (None, Some(fault_kind)) = (&plan.fault, plan.harm) {
             let at_secs = plan.secs as f64 / 10.0;
-            plan.fault = Some(Fault {
-                harm: Some(fault_kind),
-                at: at_secs,
-                pause_secs: fault.pause_secs,
-                command: None,
-            });
+            plan.fault =
+                Some(Fault { harm: Some(fault_kind), at: at_secs, pause_secs: fault.pause_secs, command: None });
         }
         if plan.workload.as_deref() == Some("compact-load") && fault.fault_cmd.is_none() {
             return Err("this workload needs --fault-at and a --fault-cmd that compacts".into());
@@ -213,8 +199,7 @@ impl Plan {
         match load_args.workload.as_ref().map(|name| workload::find(name)).transpose()? {
             Some(WorkloadKind::LoadSpec(load)) => {
                 let load = load.scaled(load_args.scale);
-                (args.conns, args.depth, args.keys) =
-                    (load_args.clients.unwrap_or(load.conns), load.depth, load.keys);
+                (args.conns, args.depth, args.keys) = (load_args.clients.unwrap_or(load.conns), load.depth, load.keys);
                 (args.value_size, args.dist) = (load.value_size, load.dist);
                 (args.key_size, args.watchers) =
                     (load_args.key_size.or(load.key_size), load_args.watchers.or(load.watchers));
@@ -291,11 +276,7 @@ impl Plan {
             writes,
             batch: args.batch,
             preload: !args.no_preload,
-            secs: if args.phases.is_empty() {
-                args.secs
-            } else {
-                args.phases.iter().map(|phase| phase.secs).sum()
-            },
+            secs: if args.phases.is_empty() { args.secs } else { args.phases.iter().map(|phase| phase.secs).sum() },
             warmup: args.warmup,
             timeout_ms: args.timeout_ms,
             seed: args.seed,
@@ -325,16 +306,15 @@ impl Plan {
             ));
         }
         if self.job.is_some() && (self.total_threads() > 1 || self.is_open_loop()) {
-            return fail(
-                "this workload is scripted and accepts no --threads, --procs, --rate or --phases".into(),
-            );
+            return fail("this workload is scripted and accepts no --threads, --procs, --rate or --phases".into());
         }
         if self.depth > 1 && self.job.is_some_and(|job| !job.can_share_connections(self.target)) {
-            return fail("--connections is for etcd's watches and leases, and Consul's checks: here each client has its own".into());
+            return fail(
+                "--connections is for etcd's watches and leases, and Consul's checks: here each client has its own"
+                    .into(),
+            );
         }
-        if self.target == Protocol::Dns
-            && (self.tls || self.job.is_some() || self.writes != WriteKind::Update)
-        {
+        if self.target == Protocol::Dns && (self.tls || self.job.is_some() || self.writes != WriteKind::Update) {
             return fail(
                 "the DNS target only looks up one service without TLS: it supports neither this workload nor --tls-ca"
                     .into(),
@@ -371,10 +351,7 @@ impl Plan {
             return fail("--watchers needs prefix watches: --target etcd or native".into());
         }
         if self.watchers > 0 && !self.prefix.contains('/') {
-            return fail(format!(
-                "--watchers watch the folder of the keys: --prefix {:?} has none",
-                self.prefix
-            ));
+            return fail(format!("--watchers watch the folder of the keys: --prefix {:?} has none", self.prefix));
         }
         if self.read_mode == ReadMode::Leased && self.target != Protocol::Consul {
             return fail("--read-mode leased is only for Consul; use local or linearizable".into());
@@ -486,8 +463,7 @@ pub fn resolve(name: &str) -> Result<SocketAddr, String> {
 /// Returns the nodes that listen for this protocol, and the pids of all nodes.
 pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32>), String> {
     let name = file.display();
-    let text =
-        fs::read_to_string(file).map_err(|error| format!("{name}: {error}; is the cluster started?"))?;
+    let text = fs::read_to_string(file).map_err(|error| format!("{name}: {error}; is the cluster started?"))?;
     let json: Value = serde_json::from_str(&text).map_err(|error| format!("{name} is not JSON: {error}"))?;
     let entries = json["nodes"].as_array().ok_or_else(|| format!("{name} has no list \"nodes\""))?;
     let (mut nodes, mut pids) = (Vec::new(), Vec::new());
@@ -533,11 +509,7 @@ pub mod tests {
     #[test]
     fn insert_only_run_has_a_unique_prefix() {
         let insert_only = plan("--workload dbt-write-1 --prefix /a/k").expect("valid");
-        assert!(
-            insert_only.is_insert_only() && insert_only.prefix.len() > "/a/k".len() + 9,
-            "{}",
-            insert_only.prefix
-        );
+        assert!(insert_only.is_insert_only() && insert_only.prefix.len() > "/a/k".len() + 9, "{}", insert_only.prefix);
         let latest = plan("--workload ycsb-d --prefix /a/k").expect("valid");
         assert!(!latest.is_insert_only() && latest.prefix == "/a/k", "its reads are of keys that were there");
     }
@@ -569,8 +541,7 @@ pub mod tests {
     fn a_cluster_file_gives_addresses_and_pids() {
         let dir = tempfile::tempdir().expect("scratch");
         let file = dir.path().join("cluster.json");
-        fs::write(&file, r#"{"nodes":[{"id":1,"pid":11,"zk":"127.0.0.1:2181"},{"id":2,"pid":12}]}"#)
-            .expect("write");
+        fs::write(&file, r#"{"nodes":[{"id":1,"pid":11,"zk":"127.0.0.1:2181"},{"id":2,"pid":12}]}"#).expect("write");
         let (nodes, pids) = read_cluster(&file, Protocol::Zk).expect("valid");
         assert_eq!((nodes.len(), nodes[0].pid, pids), (1, 11, vec![11, 12]));
         fs::write(&file, r#"{"nodes":[{"id":1,"pid":11}]}"#).expect("write");

@@ -81,8 +81,7 @@ pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value)
         if histogram.is_empty() {
             continue;
         }
-        let intervals =
-            measurement.histograms.iter().map(|(second, packed)| (*second, select(packed).as_slice()));
+        let intervals = measurement.histograms.iter().map(|(second, packed)| (*second, select(packed).as_slice()));
         fs::write(dir.join(format!("{name}.hlog")), histogram_log(intervals, plan)?)?;
         fs::write(dir.join(format!("{name}.hgrm")), format_percentiles(histogram))?;
     }
@@ -152,25 +151,19 @@ fn histogram_log<'a>(intervals: impl Iterator<Item = (u64, &'a [u8])>, plan: &Pl
     );
     let mut serializer = V2DeflateSerializer::new();
     for (second, packed) in intervals.filter(|(_, packed)| !packed.is_empty()) {
-        let histogram: Histogram<u64> = Deserializer::new()
-            .deserialize(&mut &packed[..])
-            .map_err(|error| io::Error::other(error.to_string()))?;
+        let histogram: Histogram<u64> =
+            Deserializer::new().deserialize(&mut &packed[..]).map_err(|error| io::Error::other(error.to_string()))?;
         let mut bytes = Vec::new();
         serializer.serialize(&histogram, &mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-        let _ = writeln!(
-            text,
-            "{second}.000,1.000,{:.3},{}",
-            histogram.max() as f64 / 1e6,
-            BASE64_STANDARD.encode(&bytes)
-        );
+        let _ =
+            writeln!(text, "{second}.000,1.000,{:.3},{}", histogram.max() as f64 / 1e6, BASE64_STANDARD.encode(&bytes));
     }
     Ok(text.into_bytes())
 }
 
 /// Formats the percentile distribution in milliseconds, for HdrHistogram's plotter.
 fn format_percentiles(histogram: &Histogram<u64>) -> String {
-    let mut text =
-        format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
+    let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
     let mut count = 0;
     for step in histogram.iter_quantiles(5) {
         count += step.count_since_last_iteration();
@@ -209,8 +202,7 @@ mod tests {
         let packed = PackedHistograms::from_stats(&stats);
         let plan = crate::plan::tests::plan("").expect("valid");
         let text =
-            histogram_log([(0, &packed.write[..]), (1, &[][..]), (2, &packed.write[..])].into_iter(), &plan)
-                .unwrap();
+            histogram_log([(0, &packed.write[..]), (1, &[][..]), (2, &packed.write[..])].into_iter(), &plan).unwrap();
         let intervals: Vec<_> = IntervalLogIterator::new(&text)
             .filter_map(|entry| match entry.expect("it parses") {
                 LogEntry::Interval(interval) => Some((interval.start_timestamp().as_secs(), interval.max())),

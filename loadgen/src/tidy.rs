@@ -4,10 +4,8 @@ use std::fs;
 use std::path::Path;
 
 /// Each module imports only those before it, so that there is no cycle. Tests may import anything.
-const LAYERS: [&str; 12] = [
-    "types", "clock", "wire", "null", "check", "cluster", "plan", "load", "results", "jobs", "sessions",
-    "commands",
-];
+const LAYERS: [&str; 12] =
+    ["types", "clock", "wire", "null", "check", "cluster", "plan", "load", "results", "jobs", "sessions", "commands"];
 
 fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
     if path.is_dir() {
@@ -37,11 +35,7 @@ fn modules_import_only_lower_layers() {
     let mut violations = Vec::new();
     for (index, layer) in LAYERS.iter().enumerate() {
         let folder = root.join(layer);
-        check_imports(
-            &if folder.is_dir() { folder } else { root.join(format!("{layer}.rs")) },
-            index,
-            &mut violations,
-        );
+        check_imports(&if folder.is_dir() { folder } else { root.join(format!("{layer}.rs")) }, index, &mut violations);
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -211,9 +211,7 @@ impl Job {
     /// Returns the reason why this job cannot run over `target`, or `None` if it can.
     pub fn unsupported_reason(self, target: Protocol) -> Option<&'static str> {
         let (is_supported, reason) = match self {
-            Job::Churn | Job::Expire => {
-                (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk")
-            }
+            Job::Churn | Job::Expire => (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk"),
             Job::Mixed | Job::TxnPut | Job::Kube | Job::KubeChurn => (
                 matches!(target, Protocol::Etcd | Protocol::Native),
                 "this workload needs transactions on revisions: --target etcd or native",
@@ -221,13 +219,7 @@ impl Job {
             Job::KubeEvents | Job::KubeLists | Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil => {
                 (target == Protocol::Etcd, "this workload needs features of etcd: --target etcd")
             }
-            Job::Catalog
-            | Job::Register
-            | Job::Checks
-            | Job::Flaps
-            | Job::Fails
-            | Job::Leaves
-            | Job::Services => {
+            Job::Catalog | Job::Register | Job::Checks | Job::Flaps | Job::Fails | Job::Leaves | Job::Services => {
                 (target == Protocol::Consul, "this workload needs Consul's catalog: --target consul")
             }
             _ => return None,

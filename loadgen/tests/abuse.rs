@@ -21,16 +21,11 @@ const ATTACKS: &[&str] = &[
     "--kind costly --crowd 3",
     "--kind flood --pace 500",
 ];
-const SHORT_RUN_FLAGS: &str =
-    "--json --keys 1000 --warmup 0 --quiet 1 --settle 1 --secs 4 --rate 500 --worse 1e9";
+const SHORT_RUN_FLAGS: &str = "--json --keys 1000 --warmup 0 --quiet 1 --settle 1 --secs 4 --rate 500 --worse 1e9";
 
 fn run_abuse(target_args: &[&str], flags: &str) -> Output {
     let mut command = Command::new(LOADGEN);
-    command
-        .arg("abuse")
-        .args(target_args)
-        .args(SHORT_RUN_FLAGS.split_whitespace())
-        .args(flags.split_whitespace());
+    command.arg("abuse").args(target_args).args(SHORT_RUN_FLAGS.split_whitespace()).args(flags.split_whitespace());
     command.output().expect("loadgen starts")
 }
 
@@ -42,8 +37,7 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), Stri
         let file = cluster.cluster_file();
         let output = run_abuse(&["--target", target, "--cluster", file.to_str().expect("text")], flags);
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let result: Value =
-            serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}: {stderr}"))?;
+        let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}: {stderr}"))?;
         let report = &result["abuse"];
         println!("{target} {flags}: {} {}", report["deeds"], report["servers"]);
         if report["deeds"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
@@ -65,8 +59,7 @@ fn stall_is_reported() -> Result<(), String> {
     let output = run_abuse(&["--target", "zk", "--servers", &null_server.1], flags);
     let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
     let violation = result["abuse"]["harm"][0].as_str().unwrap_or_default();
-    let is_reported =
-        output.status.code() == Some(1) && violation.contains("requests of good clients failed");
+    let is_reported = output.status.code() == Some(1) && violation.contains("requests of good clients failed");
     if is_reported { Ok(()) } else { Err(format!("{:?}: {}", output.status, result["abuse"])) }
 }
 

@@ -30,10 +30,8 @@ fn open_loop_latency_includes_the_full_stall() {
     };
     let mut noise = Vec::new();
     for _ in 0..3 {
-        let (null_server, steady) = (
-            NullServer::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]),
-            NullServer::start("zk"),
-        );
+        let (null_server, steady) =
+            (NullServer::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]), NullServer::start("zk"));
         let (result, control) = thread::scope(|scope| {
             let control = scope.spawn(|| run(&steady.1, LOAD_FLAGS));
             (run(&null_server.1, LOAD_FLAGS), control.join().expect("the run ends"))

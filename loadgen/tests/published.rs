@@ -10,11 +10,8 @@ use support::{LOADGEN, NullServer};
 #[test]
 fn committed_tables_match_the_raw_files() {
     let results = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results");
-    let output = Command::new(LOADGEN)
-        .args(["report", "--claims", "--check"])
-        .arg(&results)
-        .output()
-        .expect("loadgen runs");
+    let output =
+        Command::new(LOADGEN).args(["report", "--claims", "--check"]).arg(&results).output().expect("loadgen runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -53,32 +50,16 @@ fn a_user_command_is_stored_without_its_local_paths() {
     let fault_cmd = format!("test -e {}/harm", work_dir.display());
     let output = Command::new(LOADGEN)
         .current_dir(&work_dir)
-        .args([
-            "run",
-            "--json",
-            "--target",
-            "zk",
-            "--servers",
-            &null_server.1,
-            "--secs",
-            "1",
-            "--warmup",
-            "0",
-        ])
+        .args(["run", "--json", "--target", "zk", "--servers", &null_server.1, "--secs", "1", "--warmup", "0"])
         .args(["--keys", "10", "--fault-at", "0.1", "--fault-cmd", &fault_cmd, "--results"])
         .arg(&results)
         .output()
         .expect("loadgen runs");
-    assert!(
-        output.status.code().is_some_and(|code| code != 2),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.code().is_some_and(|code| code != 2), "{}", String::from_utf8_lossy(&output.stderr));
     let stored = std::fs::read_to_string(results.join("result.json")).expect("a result");
     assert!(stored.contains("\"command\": \"test -e harm\""), "{stored}");
     assert!(list_files(&results).iter().all(|path| {
-        !String::from_utf8_lossy(&std::fs::read(path).expect("there"))
-            .contains(&work_dir.display().to_string())
+        !String::from_utf8_lossy(&std::fs::read(path).expect("there")).contains(&work_dir.display().to_string())
     }));
 }
 
@@ -86,7 +67,8 @@ fn a_user_command_is_stored_without_its_local_paths() {
 #[test]
 fn scripts_redact_local_paths() {
     let common = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/benches/common");
-    let script = ". \"$0\"; scratch=$PWD/target/measure.x data=$scratch/data out=/elsewhere/o bin=/elsewhere/bin HOME=/home/me
+    let script =
+        ". \"$0\"; scratch=$PWD/target/measure.x data=$scratch/data out=/elsewhere/o bin=/elsewhere/bin HOME=/home/me
         plain <<<\"$bin/quorate dev --data $data; cp $PWD/README.md $out/x $scratch/y; ls $PWD /home/me/z\"";
     let output = Command::new("bash").args(["-c", script]).arg(common).output().expect("bash runs");
     let stdout = String::from_utf8_lossy(&output.stdout);

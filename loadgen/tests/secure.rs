@@ -44,11 +44,7 @@ fn spawn_tls_proxy(config: Arc<ServerConfig>, backend_address: String) -> String
     address
 }
 
-fn relay(
-    mut session: ServerConnection,
-    mut client: &TcpStream,
-    mut backend: &TcpStream,
-) -> std::io::Result<()> {
+fn relay(mut session: ServerConnection, mut client: &TcpStream, mut backend: &TcpStream) -> std::io::Result<()> {
     client.set_read_timeout(Some(Duration::from_millis(1)))?;
     backend.set_read_timeout(Some(Duration::from_millis(1)))?;
     let mut buf = [0; 16 << 10];
@@ -104,11 +100,8 @@ fn every_protocol_goes_through_tls() {
         let stderr = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
 
         // Use values larger than a TLS record, so that a response spans several records.
-        let output = run(
-            protocol,
-            &server,
-            &["--tls-ca", &path_of("ca.pem"), "--reads", "50", "--value-size", "20000"],
-        );
+        let output =
+            run(protocol, &server, &["--tls-ca", &path_of("ca.pem"), "--reads", "50", "--value-size", "20000"]);
         assert_eq!(output.status.code(), Some(0), "{protocol}: {}", stderr(&output));
         let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert!(json["ops"].as_u64() > Some(0) && json["errors"] == 0, "{protocol}: {json}");

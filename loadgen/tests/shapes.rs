@@ -19,8 +19,7 @@ fn json(output: &Output) -> serde_json::Value {
 #[test]
 fn processes_share_the_load_and_their_metrics_add_up() {
     let null_server = NullServer::start("zk");
-    let open_loop =
-        json(&run("zk", &null_server.1, "--procs 2 --threads 2 --conns 6 --depth 8 --rate 2000 --secs 2"));
+    let open_loop = json(&run("zk", &null_server.1, "--procs 2 --threads 2 --conns 6 --depth 8 --rate 2000 --secs 2"));
     assert_eq!((&open_loop["samples"], &open_loop["errors"]), (&4000.into(), &0.into()), "{open_loop}");
     assert_eq!(open_loop["series"].as_array().map(Vec::len), Some(2));
     let gap = open_loop["max_gap_ms"].as_f64().expect("a number");
@@ -65,12 +64,8 @@ fn each_phase_reports_its_own_metrics() {
     let null_server = NullServer::start("etcd");
     let result = json(&run("etcd", &null_server.1, "--conns 2 --depth 16 --phases 1@500,2@2000,1@100"));
     assert_eq!((&result["secs"], &result["errors"]), (&4.0.into(), &0.into()));
-    let samples: Vec<u64> = result["phases"]
-        .as_array()
-        .expect("a list")
-        .iter()
-        .filter_map(|phase| phase["samples"].as_u64())
-        .collect();
+    let samples: Vec<u64> =
+        result["phases"].as_array().expect("a list").iter().filter_map(|phase| phase["samples"].as_u64()).collect();
     // An operation counts in the phase in which it finishes, so a busy machine shifts samples to the next phase. The total must
     // stay the same.
     let total = samples.iter().sum::<u64>();
@@ -96,11 +91,7 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
     let expected = steps_where(true).map(rate).filter(|rate| *rate < lowest_missed).reduce(f64::max);
     assert_eq!(best_rate, expected, "{result}");
     assert!(best_rate < max_rate && steps.len() > 2, "{best_rate:?} of {max_rate:?}");
-    assert!(
-        steps
-            .iter()
-            .all(|step| (step["kept"] == true) == step["misses"].as_array().is_some_and(Vec::is_empty))
-    );
+    assert!(steps.iter().all(|step| (step["kept"] == true) == step["misses"].as_array().is_some_and(Vec::is_empty)));
     assert!(dir.join("result.json").exists());
     assert_eq!(std::fs::read_dir(dir.join("steps")).expect("there").count(), steps.len() + 1);
 
@@ -114,7 +105,8 @@ fn compare_results_can_be_reported() {
     let servers = ["zk", "consul"].map(|protocol| {
         let null_server = NullServer::start(protocol);
         let file = scratch.path().join(format!("{protocol}.json"));
-        let cluster = serde_json::json!({ "nodes": [{ "id": 1, "pid": (null_server.0.id()), protocol: (null_server.1) }] });
+        let cluster =
+            serde_json::json!({ "nodes": [{ "id": 1, "pid": (null_server.0.id()), protocol: (null_server.1) }] });
         std::fs::write(&file, cluster.to_string()).expect("written");
         (null_server, format!("{protocol}={}", file.display()))
     });
@@ -156,8 +148,7 @@ fn two_versions_are_started_from_their_own_programs() {
     let (null_server, scratch) = (NullServer::start("etcd"), tempfile::tempdir().expect("scratch"));
     let file = |name: &str| scratch.path().join(name);
     let cluster = serde_json::json!({ "nodes": [{ "id": 1, "etcd": (null_server.1) }] }).to_string();
-    for (name, text) in [("script", FAKE_PEERS_SCRIPT), ("cluster.json", &cluster), ("old", ""), ("new", "")]
-    {
+    for (name, text) in [("script", FAKE_PEERS_SCRIPT), ("cluster.json", &cluster), ("old", ""), ("new", "")] {
         std::fs::write(file(name), text).expect("written");
     }
     // Copy the script with `install`. A file that this process wrote may still be open in a forked child, which prevents its

@@ -46,10 +46,7 @@ fn write_series(dir: &Path, versions: &Value) {
                 });
                 let run = dir.join(format!("runs/{name}/{system}/{round}"));
                 write(&run.join("result.json"), result);
-                write(
-                    &run.join("lat-write.hgrm"),
-                    format!("{slowdown} 0 1 1\n{} 0.99 99 100\n", slowdown * round * 2),
-                );
+                write(&run.join("lat-write.hgrm"), format!("{slowdown} 0 1 1\n{} 0.99 99 100\n", slowdown * round * 2));
             }
         }
     }
@@ -86,8 +83,7 @@ fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
 
 /// Returns the text content of each chart on a page.
 fn charts(page: &str) -> Vec<String> {
-    let text_of =
-        |svg: &str| between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
+    let text_of = |svg: &str| between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
     between(page, "<svg", "</svg>").into_iter().map(|svg| text_of(&format!("{svg}<"))).collect()
 }
 
@@ -96,17 +92,11 @@ fn charts_show_the_figures_of_the_raw_files() {
     let project = project();
     let gaps = &charts(&page(project.path(), "failover"))[0];
     assert!(gaps.contains("quorate-etcd: median 14 ms, n = 3"), "{gaps}");
-    assert!(
-        gaps.contains("etcd 3.7 [!]: median 140 ms") && gaps.contains("[!]: the client was late"),
-        "{gaps}"
-    );
+    assert!(gaps.contains("etcd 3.7 [!]: median 140 ms") && gaps.contains("[!]: the client was late"), "{gaps}");
 
     let sweeps = page(project.path(), "connections");
     assert!(sweeps.contains("<td>quorate-etcd</td><td>50</td><td>10,000</td>"), "{sweeps}");
-    assert!(
-        !sweeps.contains("<td>70</td>") && !sweeps.contains("<td>9</td>"),
-        "other loads are no part of the curve"
-    );
+    assert!(!sweeps.contains("<td>70</td>") && !sweeps.contains("<td>9</td>"), "other loads are no part of the curve");
 
     let state = page(project.path(), "state");
     assert!(state.contains("<td>0.5</td><td>10</td><td>4,321</td><td>aaa111</td>"), "{state}");
@@ -119,17 +109,13 @@ fn a_spectrum_has_every_round_and_the_median_one_is_bold() {
     assert!(page.contains("&lt;b&gt;writes") && !page.contains("<b>writes"), "texts are escaped");
     let lines = between(between(&page, "<svg", "</svg>")[0], "<polyline", "/>");
     // The y coordinate of a line's last point. In SVG, y grows downwards.
-    let end_y =
-        |line: &str| line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok());
+    let end_y = |line: &str| line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok());
     assert_eq!(lines.iter().filter(|line| line.contains("opacity")).count(), 4);
     let end_heights: Vec<f64> = lines.iter().map(|line| end_y(line).expect("a point")).collect();
     let [quorate_best, quorate_worst, etcd_best, etcd_worst, quorate, etcd, ..] = end_heights[..] else {
         panic!("{end_heights:?}")
     };
-    assert!(
-        [etcd_worst, etcd, etcd_best, quorate_worst, quorate, quorate_best].is_sorted(),
-        "{end_heights:?}"
-    );
+    assert!([etcd_worst, etcd, etcd_best, quorate_worst, quorate, quorate_best].is_sorted(), "{end_heights:?}");
 }
 
 #[test]
@@ -137,8 +123,7 @@ fn charts_name_their_commit_and_machine() {
     let project = project();
     for name in PAGES {
         for chart in charts(&page(project.path(), name)) {
-            let origins =
-                ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commits aaa111, bbb222."];
+            let origins = ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commits aaa111, bbb222."];
             assert!(origins.iter().any(|origin| chart.contains(origin)), "{chart}");
             assert!(chart.contains("Machine: 4 cores of Testium"), "{chart}");
         }
@@ -198,10 +183,9 @@ fn a_packed_folder_has_spectra_in_its_own_report() {
 #[test]
 fn usage_errors_are_explained() {
     let project = project();
-    for (flags, advice) in [
-        (&["--site", "results"][..], "name another folder"),
-        (&["--site", "out", "nothing"], "has no results to draw"),
-    ] {
+    for (flags, advice) in
+        [(&["--site", "results"][..], "name another folder"), (&["--site", "out", "nothing"], "has no results to draw")]
+    {
         let output = report(project.path(), flags);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");

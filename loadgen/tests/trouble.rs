@@ -32,10 +32,7 @@ fn assert_output(output: &Output, code: i32, fragments: &[&str]) {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(code), "{stderr}{stdout}");
     for fragment in fragments {
-        assert!(
-            stderr.contains(fragment) || stdout.contains(fragment),
-            "{fragment:?} is not in: {stderr}{stdout}"
-        );
+        assert!(stderr.contains(fragment) || stdout.contains(fragment), "{fragment:?} is not in: {stderr}{stdout}");
     }
 }
 
@@ -60,8 +57,7 @@ fn a_protocol_mismatch_suggests_the_right_flag() {
                     let null_server = NullServer::start(actual);
                     let flag = format!("--target {actual}");
                     // A real ZooKeeper is recognised by its four-letter words, which the null server does not have.
-                    let fragments: &[&str] =
-                        if actual == "zk" { &[&null_server.1] } else { &[&null_server.1, &flag] };
+                    let fragments: &[&str] = if actual == "zk" { &[&null_server.1] } else { &[&null_server.1, &flag] };
                     assert_output(&run(requested, &null_server.1, "--secs 1"), 3, fragments);
                 });
             }
@@ -90,8 +86,7 @@ fn a_protocol_version_mismatch_is_reported() {
     let server = spawn_canned_server(&[16, 0, 0, 0, 9, 64, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     assert_output(&run("native", &server, "--secs 1"), 3, &[&server, "version 9"]);
     // etcd 2 spoke only HTTP/1.
-    let server =
-        spawn_canned_server(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    let server = spawn_canned_server(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     assert_output(&run("etcd", &server, "--secs 1"), 3, &[&server, "not HTTP/2"]);
 }
 
@@ -110,10 +105,7 @@ fn measurements_are_kept_when_the_server_dies() {
     let result = json(&output);
     let partial = result["partial"].to_string();
     assert!(result["ops"].as_u64().expect("a number") > 100, "{result}");
-    assert!(
-        partial.contains("nothing succeeded in the last second") && partial.contains("refused"),
-        "{partial}"
-    );
+    assert!(partial.contains("nothing succeeded in the last second") && partial.contains("refused"), "{partial}");
     let stored = fs::read_to_string(results.join("result.json")).expect("stored");
     assert_eq!(serde_json::from_str::<serde_json::Value>(&stored).expect("JSON"), result);
 }
@@ -148,10 +140,7 @@ fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
     let null_server = NullServer::start_with("etcd", &["--stall-at", "0.5", "--stall-ms", "1000"]);
     let output = run("etcd", &null_server.1, "--secs 1 --rate 500");
     let result = json(&output);
-    assert!(
-        result["behind"][0].as_str().is_some_and(|error| error.contains("of 500 operations")),
-        "{result}"
-    );
+    assert!(result["behind"][0].as_str().is_some_and(|error| error.contains("of 500 operations")), "{result}");
     let is_late = result["late_percent"].as_f64() > Some(0.1);
     assert_output(&output, if is_late { 5 } else { 0 }, &[]);
 
@@ -198,11 +187,7 @@ fn unwritable_folder_is_rejected_before_the_load() {
     let null_server = NullServer::start("zk");
     let file = tempfile::NamedTempFile::new().expect("scratch");
     let dir = file.path().join("run").display().to_string();
-    assert_output(
-        &run("zk", &null_server.1, &format!("--secs 1 --results {dir}")),
-        2,
-        &[&dir, "nothing was measured"],
-    );
+    assert_output(&run("zk", &null_server.1, &format!("--secs 1 --results {dir}")), 2, &[&dir, "nothing was measured"]);
 }
 
 /// Uses a 12 KiB tmpfs in a private mount namespace.
@@ -216,9 +201,8 @@ fn results_are_printed_when_the_disk_is_full() {
     };
     let folder = tempfile::tempdir().expect("scratch");
     let dir = folder.path().display().to_string();
-    let shell = |line: &str| {
-        Command::new("unshare").args(["--user", "--map-root-user", "--mount", "sh", "-c", line]).output()
-    };
+    let shell =
+        |line: &str| Command::new("unshare").args(["--user", "--map-root-user", "--mount", "sh", "-c", line]).output();
     if !shell(&format!("mount -t tmpfs none {dir}")).is_ok_and(|output| output.status.success()) {
         eprintln!("skipped: no namespace with a disk of its own can be had here");
         return;
@@ -232,8 +216,7 @@ fn results_are_printed_when_the_disk_is_full() {
 #[test]
 fn a_corrupt_history_names_the_line() {
     let file = tempfile::NamedTempFile::new().expect("scratch");
-    let line =
-        r#"{"client":1,"op":"write","key":1,"value":5,"start_ns":1,"end_ns":2,"outcome":"ok","revision":1}"#;
+    let line = r#"{"client":1,"op":"write","key":1,"value":5,"start_ns":1,"end_ns":2,"outcome":"ok","revision":1}"#;
     fs::write(file.path(), format!("{line}\n{}\n", &line[..40])).expect("written");
     let output = Command::new(LOADGEN).arg("verify").arg(file.path()).output().expect("loadgen runs");
     assert_output(&output, 2, &["line 2 is not a history line"]);

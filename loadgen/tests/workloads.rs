@@ -60,12 +60,7 @@ const fn case(
     Case { name, door, flags, in_flight, conditions, injects_fault: false }
 }
 
-const fn fault_case(
-    name: &'static str,
-    door: Door,
-    flags: &'static str,
-    conditions: &'static [Condition],
-) -> Case {
+const fn fault_case(name: &'static str, door: Door, flags: &'static str, conditions: &'static [Condition]) -> Case {
     Case { name, door, flags, in_flight: 2000.0, conditions, injects_fault: true }
 }
 
@@ -138,28 +133,10 @@ const CASES: &[Case] = &[
     case("ycsb-f", Native, "", 10.0, &[HALF_READS]),
     case("consul-bench", NullConsul, "--reads 30", 64.0, &[Shares(&[("read", 30.0), ("write", 70.0)])]),
     // Each client alternates between registering and deregistering.
-    case(
-        "consul-catalog",
-        NullConsul,
-        "--clients 8",
-        8.0,
-        &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
-    ),
-    case(
-        "consul-register",
-        NullConsul,
-        "--clients 8",
-        8.0,
-        &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
-    ),
+    case("consul-catalog", NullConsul, "--clients 8", 8.0, &[Shares(&[("register", 50.0), ("deregister", 50.0)])]),
+    case("consul-register", NullConsul, "--clients 8", 8.0, &[Shares(&[("register", 50.0), ("deregister", 50.0)])]),
     // The null server reports one passing instance for every service, and responds to blocking queries immediately.
-    case(
-        "consul-ttl",
-        NullConsul,
-        "--clients 1",
-        1.0,
-        &[Within("samples", 1.0, 1.0), Within("critical", 0.0, 0.0)],
-    ),
+    case("consul-ttl", NullConsul, "--clients 1", 1.0, &[Within("samples", 1.0, 1.0), Within("critical", 0.0, 0.0)]),
     case("consul-fanout", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-scale-10k", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-services", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
@@ -168,11 +145,7 @@ const CASES: &[Case] = &[
         NullConsul,
         "--clients 1",
         1.0,
-        &[
-            Within("looks", 1.0, 11.0),
-            Within("sessions_ended_early", 0.0, 0.0),
-            Within("checks_flapped", 0.0, 0.0),
-        ],
+        &[Within("looks", 1.0, 11.0), Within("sessions_ended_early", 0.0, 0.0), Within("checks_flapped", 0.0, 0.0)],
     ),
     case("consul-watch", Native, "--clients 8", 8.0, &[Within("samples", 1.0, 808.0)]),
     case(
@@ -180,10 +153,7 @@ const CASES: &[Case] = &[
         Native,
         "--clients 8",
         8.0,
-        &[
-            Shares(&[("update", 90.0), ("delete", 5.0), ("create", 5.0)]),
-            Shares(&[("list", 85.0), ("get", 15.0)]),
-        ],
+        &[Shares(&[("update", 90.0), ("delete", 5.0), ("create", 5.0)]), Shares(&[("list", 85.0), ("get", 15.0)])],
     ),
     case(
         "k8s-churn",
@@ -236,11 +206,7 @@ const CASES: &[Case] = &[
         "--clients 10 --connections 2",
         10.0,
         // Two hundred writes a second, and three watchers.
-        &[
-            Within("acknowledged", 1.0, 201.0),
-            Within("samples", 3.0, 603.0),
-            Within("missed_events", 0.0, 0.0),
-        ],
+        &[Within("acknowledged", 1.0, 201.0), Within("samples", 3.0, 603.0), Within("missed_events", 0.0, 0.0)],
     ),
     case(
         "discover",
@@ -253,25 +219,10 @@ const CASES: &[Case] = &[
     case("session-churn", Zk, "--clients 8", 8.0, &[HAS_SAMPLES]),
     case("expire-mass", Zk, "--clients 20", 20.0, &[Within("all_gone_ms", 5_000.0, 60_000.0), HAS_SAMPLES]),
     fault_case("failover-pause", Native, "--fault pause --pause-secs 0.3 --fault-at 0.2", &[ALL_WRITES]),
-    fault_case(
-        "compact-load",
-        Native,
-        "--fault-cmd SNAPSHOT --fault-at 0.3",
-        &[HALF_READS, THOUSAND_SAMPLES],
-    ),
+    fault_case("compact-load", Native, "--fault-cmd SNAPSHOT --fault-at 0.3", &[HALF_READS, THOUSAND_SAMPLES]),
     fault_case("failover-kill", Zk, "--fault kill --fault-at 0.2 --timeout-ms 1000", &[ALL_WRITES]),
-    fault_case(
-        "zk10-faults",
-        Zk,
-        "--clients 3 --restart-cmd RESTART",
-        &[Within("fault/whole_after_ms", 1.0, 1e6)],
-    ),
-    fault_case(
-        "rolling",
-        Native,
-        "--restart-cmd RESTART",
-        &[ALL_WRITES, Within("fault/whole_after_ms", 1.0, 1e6)],
-    ),
+    fault_case("zk10-faults", Zk, "--clients 3 --restart-cmd RESTART", &[Within("fault/whole_after_ms", 1.0, 1e6)]),
+    fault_case("rolling", Native, "--restart-cmd RESTART", &[ALL_WRITES, Within("fault/whole_after_ms", 1.0, 1e6)]),
     fault_case(
         "reconnect-storm",
         Native,
@@ -284,12 +235,7 @@ const CASES: &[Case] = &[
         "--pause-secs 0.3 --restart-cmd RESTART",
         &[ALL_WRITES, THOUSAND_SAMPLES, Within("fault/in_sync_ms", 0.1, 1e6)],
     ),
-    fault_case(
-        "restart-log",
-        Zk,
-        "--clients 3 --restart-cmd RESTART-ALL",
-        &[Within("writes_after_ms", 1.0, 1e6)],
-    ),
+    fault_case("restart-log", Zk, "--clients 3 --restart-cmd RESTART-ALL", &[Within("writes_after_ms", 1.0, 1e6)]),
     fault_case(
         "restart-snap",
         Native,
@@ -371,9 +317,9 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> 
                 secs *= 4;
                 reason
             }
-            Err(
-                CaseError::LeaderLost(reason) | CaseError::NoResponse(reason) | CaseError::Failed(reason),
-            ) => return Err(reason),
+            Err(CaseError::LeaderLost(reason) | CaseError::NoResponse(reason) | CaseError::Failed(reason)) => {
+                return Err(reason);
+            }
         };
         println!("{:<22} again, after try {}: {reason}", case.name, attempt + 1);
         errors.push(reason);
@@ -384,13 +330,7 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> 
     Err(errors.join("; "))
 }
 
-fn run_case_once(
-    case: &Case,
-    attempt: usize,
-    secs: u32,
-    cluster: &Cluster,
-    consul: &str,
-) -> Result<(), CaseError> {
+fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, consul: &str) -> Result<(), CaseError> {
     let mut command = Command::new(LOADGEN);
     command.args(["run", "--json", "--warmup", "0", "--workload", case.name, "--secs", &secs.to_string()]);
     let (target, prefix) = match case.door {
@@ -422,8 +362,7 @@ fn run_case_once(
         let is_unexpected = kinds.filter(|kind| !SLOW_ERRORS.contains(kind)).any(|kind| !is_leaderless(kind));
         return Err(if is_unexpected { CaseError::Failed(reason) } else { CaseError::LeaderLost(reason) });
     }
-    let violation =
-        case.conditions.iter().find_map(|condition| condition.violation(&result, secs, case.in_flight));
+    let violation = case.conditions.iter().find_map(|condition| condition.violation(&result, secs, case.in_flight));
     violation.map_or(Ok(()), |reason| {
         let reason = format!("{reason}; partial: {}; {stderr}", result["partial"]);
         let no_response = errors == 0 && result["samples"] == 0;

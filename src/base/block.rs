@@ -20,8 +20,7 @@ const POOLED_SIZES: [usize; 6] = [1, 2, 3, 16, 32, 64];
 const POOL_BLOCKS_MAX: usize = 64;
 
 /// The pools are global, because the thread that fills an extent may differ from the thread that drops it.
-static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] =
-    [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
+static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] = [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
 
 fn lock_pool(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
     let pool = &POOLS[POOLED_SIZES.iter().position(|size| *size == pages)?];
@@ -103,9 +102,8 @@ impl BlockMut {
         let len = self.len;
         // SAFETY: `Page` is repr(C), exactly PAGE bytes of u8 without padding, so the vector's elements are
         // one initialised run of bytes; the borrow of `pages` is exclusive for the slice's life.
-        let bytes = unsafe {
-            std::slice::from_raw_parts_mut(self.pages.as_mut_ptr().cast::<u8>(), self.pages.len() * PAGE)
-        };
+        let bytes =
+            unsafe { std::slice::from_raw_parts_mut(self.pages.as_mut_ptr().cast::<u8>(), self.pages.len() * PAGE) };
         &mut bytes[..len]
     }
 

@@ -181,10 +181,7 @@ mod tests {
             MemberChange::UpdateAddress { node, address: address.clone() },
             MemberChange::Remove { node },
             MemberChange::TransferLeadership { node },
-            MemberChange::Reconfigure {
-                from: vec![],
-                to: vec![MemberInfo { node, is_voter: true, address }],
-            },
+            MemberChange::Reconfigure { from: vec![], to: vec![MemberInfo { node, is_voter: true, address }] },
         ] {
             assert_eq!(MemberChange::decode(&change.encode()), Some(change));
         }

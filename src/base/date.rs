@@ -13,11 +13,7 @@ pub fn date(ms: u64) -> String {
     let (month, year_carry) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
     let year = era * 400 + year + year_carry;
     let (hour, minute) = (ms_of_day / 3_600_000, ms_of_day / 60_000 % 60);
-    format!(
-        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{:02}.{:03}Z",
-        ms_of_day / 1000 % 60,
-        ms_of_day % 1000
-    )
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{:02}.{:03}Z", ms_of_day / 1000 % 60, ms_of_day % 1000)
 }
 
 /// Parses an RFC 3339 timestamp into milliseconds since 1970. Accepts a zone offset and optional fractional seconds.
@@ -33,13 +29,11 @@ pub fn parse(text: &str) -> Option<u64> {
     let (year, month, day) = (number(0..4)?, number(5..7)?, number(8..10)?);
     let (hour, minute, second) = (number(11..13)?, number(14..16)?, number(17..19)?);
     let zone_start = 19 + text[19..].find(['Z', '+', '-'])?;
-    let fraction: f64 =
-        if zone_start > 19 { format!("0{}", &text[19..zone_start]).parse().ok()? } else { 0.0 };
+    let fraction: f64 = if zone_start > 19 { format!("0{}", &text[19..zone_start]).parse().ok()? } else { 0.0 };
     let offset_minutes = match &text[zone_start..] {
         "Z" => 0,
         offset => {
-            let minutes =
-                offset.get(1..3)?.parse::<i64>().ok()? * 60 + offset.get(4..6)?.parse::<i64>().ok()?;
+            let minutes = offset.get(1..3)?.parse::<i64>().ok()? * 60 + offset.get(4..6)?.parse::<i64>().ok()?;
             if offset.starts_with('-') { -minutes } else { minutes }
         }
     };
@@ -68,8 +62,7 @@ mod tests {
             assert_eq!((date(ms), parse(text)), (text.into(), Some(ms)));
         }
         assert_eq!(parse("2000-02-29T01:30:00+01:30"), Some(951_782_400_000));
-        for text in ["", "2000-02-29", "2000-13-01T00:00:00Z", "2000-02-29T00:00:00", "0001-01-01T00:00:00Z"]
-        {
+        for text in ["", "2000-02-29", "2000-13-01T00:00:00Z", "2000-02-29T00:00:00", "0001-01-01T00:00:00Z"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

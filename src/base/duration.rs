@@ -39,8 +39,7 @@ pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, String> {
         };
         let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
         let integer = integer.parse::<u64>().ok().and_then(|integer| integer.checked_mul(unit_nanos));
-        let fraction =
-            format!("0.{fraction}").parse::<f64>().map_err(|_| invalid_duration())? * unit_nanos as f64;
+        let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| invalid_duration())? * unit_nanos as f64;
         total = integer
             .and_then(|integer| total.checked_add(integer)?.checked_add(fraction as u64))
             .ok_or_else(invalid_duration)?;

@@ -103,9 +103,7 @@ impl FromStr for Size {
             _ => 64,
         };
         let bytes = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1u64.checked_shl(shift)?));
-        bytes
-            .map(Size)
-            .ok_or_else(|| format!("{text:?} is not a size such as 500M, 20G or a number of bytes"))
+        bytes.map(Size).ok_or_else(|| format!("{text:?} is not a size such as 500M, 20G or a number of bytes"))
     }
 }
 

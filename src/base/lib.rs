@@ -28,8 +28,7 @@ pub use date::date;
 pub use duration::{parse_duration, parse_duration_or_zero};
 pub use identity::Identity;
 pub use ids::{
-    BootCount, Chain, ClusterId, ConnId, Epoch, Fingerprint, Incarnation, Index, MemberId, Nanos, NodeId,
-    Origin,
+    BootCount, Chain, ClusterId, ConnId, Epoch, Fingerprint, Incarnation, Index, MemberId, Nanos, NodeId, Origin,
 };
 pub use members::{MEMBERS_MAX, Member, Membership, Plan, Role, STEPS_MAX, Step, host_of};
 pub use permissions::{ANYBODY, Permission, Permissions};

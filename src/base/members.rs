@@ -329,11 +329,7 @@ impl Plan {
             let (address, tail) = tail.split_at_checked(len as usize)?;
             let (id, address) = (NodeId(id), std::str::from_utf8(address).ok()?.to_owned());
             steps.push(match kind {
-                0 => Step::AddLearner {
-                    id,
-                    incarnation: Incarnation(u64::from_le_bytes(*incarnation)),
-                    address,
-                },
+                0 => Step::AddLearner { id, incarnation: Incarnation(u64::from_le_bytes(*incarnation)), address },
                 1 => Step::Promote { id },
                 2 => Step::Remove { id },
                 3 => Step::UpdateAddress { id, address },
@@ -342,8 +338,7 @@ impl Plan {
             rest = tail;
         }
         *input = rest;
-        (steps.len() <= STEPS_MAX)
-            .then_some(Plan { start_index: Index(u64::from_le_bytes(*start_index)), steps })
+        (steps.len() <= STEPS_MAX).then_some(Plan { start_index: Index(u64::from_le_bytes(*start_index)), steps })
     }
 }
 
@@ -353,8 +348,7 @@ mod tests {
 
     #[test]
     fn hosts_have_the_form_used_in_certificates() {
-        for (address, host) in
-            [("[::1]:2379", "::1"), ("127.0.0.1:2379", "127.0.0.1"), ("db.example:1", "db.example")]
+        for (address, host) in [("[::1]:2379", "::1"), ("127.0.0.1:2379", "127.0.0.1"), ("db.example:1", "db.example")]
         {
             assert_eq!(host_of(address), host);
             assert!(rustls::pki_types::ServerName::try_from(host_of(address)).is_ok(), "{address}");
@@ -368,17 +362,13 @@ mod tests {
         assert_eq!(Membership::with_voters(2).quorum_index(match_index), Index(5));
         assert_eq!(Membership::with_voters(3).quorum_index(match_index), Index(7));
         assert_eq!(Membership::with_voters(5).quorum_index(match_index), Index(5));
-        assert_eq!(
-            (Membership::with_voters(5).nack_quorum(), Membership::with_voters(4).nack_quorum()),
-            (3, 3)
-        );
+        assert_eq!((Membership::with_voters(5).nack_quorum(), Membership::with_voters(4).nack_quorum()), (3, 3));
     }
 
     #[test]
     fn only_one_voter_changes_at_a_time() {
         let three_voters = Membership::with_voters(3);
-        let four_voters =
-            three_voters.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
+        let four_voters = three_voters.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
         assert!(four_voters.can_follow(&three_voters) && three_voters.can_follow(&four_voters));
         assert!(!three_voters.without_member(NodeId(1)).can_follow(&four_voters));
         let mut bytes = Vec::new();
@@ -441,10 +431,7 @@ mod tests {
         let with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
         let mut bytes = Vec::new();
         with_key.encode(&mut bytes);
-        assert_eq!(
-            (&bytes[..keyless_bytes.len()], bytes.len()),
-            (&keyless_bytes[..], keyless_bytes.len() + 18)
-        );
+        assert_eq!((&bytes[..keyless_bytes.len()], bytes.len()), (&keyless_bytes[..], keyless_bytes.len() + 18));
         assert_eq!(Membership::decode(&mut &bytes[..]), Some(with_key.clone()));
         assert_eq!(Membership::decode(&mut &bytes[..bytes.len() - 1]), None);
         assert_eq!(with_key.member_by_key(key).map(|member| member.id), Some(NodeId(2)));

@@ -67,9 +67,9 @@ impl Permissions {
             Permissions::Granted { view, operate, read_all } => (view, operate, read_all),
         };
         let is_listed = |subjects: &Vec<String>| {
-            subjects.iter().any(|subject| {
-                subject == ANYBODY || identity.is_some_and(|identity| identity.subject == *subject)
-            })
+            subjects
+                .iter()
+                .any(|subject| subject == ANYBODY || identity.is_some_and(|identity| identity.subject == *subject))
         };
         match permission {
             Permission::View => is_listed(view) || is_listed(operate) || is_listed(read_all),

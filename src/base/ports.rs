@@ -115,9 +115,7 @@ impl NetEvent<'_> {
     /// The connection that the event belongs to. `None` for datagrams, new connections and failed dials.
     pub fn conn(&self) -> Option<ConnId> {
         match self {
-            NetEvent::Bytes { conn, .. } | NetEvent::Sent { conn, .. } | NetEvent::Closed { conn, .. } => {
-                Some(*conn)
-            }
+            NetEvent::Bytes { conn, .. } | NetEvent::Sent { conn, .. } | NetEvent::Closed { conn, .. } => Some(*conn),
             NetEvent::Accepted { .. }
             | NetEvent::Dialled { .. }
             | NetEvent::DialFailed { .. }
@@ -320,9 +318,6 @@ impl Turn {
 
     /// Combines the results of two stages.
     pub fn merge(self, other: Turn) -> Turn {
-        Turn {
-            has_more_work: self.has_more_work || other.has_more_work,
-            deadline: self.deadline.min(other.deadline),
-        }
+        Turn { has_more_work: self.has_more_work || other.has_more_work, deadline: self.deadline.min(other.deadline) }
     }
 }

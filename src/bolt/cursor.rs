@@ -101,8 +101,7 @@ impl<'a, S: Source> Cursor<'a, S> {
             Some(page) if is_bucket => {
                 Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.visited)
             }
-            _ => Err(self
-                .corruption(self.page_id(), format!("key {} holds no bucket", self.last_key.escape_ascii()))),
+            _ => Err(self.corruption(self.page_id(), format!("key {} holds no bucket", self.last_key.escape_ascii()))),
         }
     }
 
@@ -166,13 +165,10 @@ impl<'a, S: Source> Cursor<'a, S> {
         };
         let overflow = u64::from(header.overflow);
         if overflow >= page_count - id {
-            return Err(
-                self.corruption(id, format!("its {overflow} overflow pages extend beyond the last page"))
-            );
+            return Err(self.corruption(id, format!("its {overflow} overflow pages extend beyond the last page")));
         }
         if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited.insert(*page)) {
-            return Err(self
-                .corruption(parent_id, format!("it refers to page {duplicate}, which is in use elsewhere")));
+            return Err(self.corruption(parent_id, format!("it refers to page {duplicate}, which is in use elsewhere")));
         }
         if overflow > 0 {
             bytes.resize(((overflow + 1) * page_size) as usize, 0);

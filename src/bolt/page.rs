@@ -2,9 +2,7 @@
 
 use std::ops::Range;
 
-use super::format::{
-    BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, take_u32, take_u64,
-};
+use super::format::{BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, take_u32, take_u64};
 
 pub struct Page {
     pub id: u64,
@@ -54,8 +52,7 @@ impl Page {
             return Ok(None);
         }
         let start = HEADER_BYTES + ELEMENT_BYTES * self.next_index;
-        let element =
-            self.decode_element(start).ok_or_else(|| format!("element {} is malformed", self.next_index))?;
+        let element = self.decode_element(start).ok_or_else(|| format!("element {} is malformed", self.next_index))?;
         (self.next_index, self.key_offset) = (self.next_index + 1, element.value.end);
         Ok(Some(element))
     }

@@ -142,8 +142,6 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
     match (first, second) {
         (Ok(first), Ok(second)) => Ok(if first.txid > second.txid { first } else { second }),
         (Ok(meta), Err(_)) | (Err(_), Ok(meta)) => Ok(meta),
-        (Err(error), Err(_)) => {
-            Err(Error::NotEtcdFile(format!("neither of two meta pages is valid ({error})")))
-        }
+        (Err(error), Err(_)) => Err(Error::NotEtcdFile(format!("neither of two meta pages is valid ({error})"))),
     }
 }

@@ -50,10 +50,7 @@ fn ensure_valid(fields: &Fields<'_>, type_name: &str) -> Result<(), String> {
 }
 
 fn decode_u64(bytes: &[u8]) -> Result<u64, String> {
-    bytes
-        .try_into()
-        .map(u64::from_be_bytes)
-        .map_err(|_| format!("{} bytes, where a number has 8", bytes.len()))
+    bytes.try_into().map(u64::from_be_bytes).map_err(|_| format!("{} bytes, where a number has 8", bytes.len()))
 }
 
 fn decode_string(bytes: &[u8]) -> Result<String, String> {

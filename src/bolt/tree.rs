@@ -134,9 +134,7 @@ impl TreeBuilder {
         let added_bytes = ELEMENT_BYTES + key.len() + value_len;
         match self.levels.first() {
             None => self.levels.push(PageBuilder::default()),
-            Some(leaf) if leaf.length + added_bytes > PAGE_BYTES => {
-                self.flush_page(0, leaf.elements.len(), pager)
-            }
+            Some(leaf) if leaf.length + added_bytes > PAGE_BYTES => self.flush_page(0, leaf.elements.len(), pager),
             Some(_) => {}
         }
         self.levels[0].add(Element { flags, key_len: key.len(), value_len, child: 0 }, key, value);

@@ -48,14 +48,12 @@ impl RandomClient for ConsulClient {
             .unwrap_or(fallback);
         let mut target = path.to_owned();
         if path.ends_with('/') {
-            target +=
-                &escaped(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
+            target += &escaped(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
         }
         for (index, parameter) in random_parameters(method, route_template, rng, dict).iter().enumerate() {
             target.extend([if index == 0 { "?" } else { "&" }, parameter]);
         }
-        let body = match matches!(method, "PUT" | "POST")
-            .then(|| values::random_value(route_template.body, rng, dict))
+        let body = match matches!(method, "PUT" | "POST").then(|| values::random_value(route_template.body, rng, dict))
         {
             None => String::new(),
             Some(Value::String(text)) => text,
@@ -86,12 +84,7 @@ impl RandomClient for ConsulClient {
     }
 }
 
-fn random_parameters(
-    method: &str,
-    route_template: &RouteTemplate,
-    rng: &mut Rng,
-    dict: &Dictionary,
-) -> Vec<String> {
+fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng, dict: &Dictionary) -> Vec<String> {
     let generate = |choices: &[(&str, &str)], rng: &mut Rng, dict: &Dictionary| {
         let (name, template) = rng.pick(choices);
         format!("{name}={}", escaped(&values::random_text(template, rng, dict)))

@@ -76,8 +76,8 @@ impl RandomClient for DnsClient {
 }
 
 fn random_name(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
-    let [word, tag] = [dict.text(rng), dict.text(rng)]
-        .map(|text| String::from_utf8_lossy(&text[..text.len().min(LABEL_MAX)]));
+    let [word, tag] =
+        [dict.text(rng), dict.text(rng)].map(|text| String::from_utf8_lossy(&text[..text.len().min(LABEL_MAX)]));
     match (kind, rng.below(6)) {
         ("reverse", host) => format!("{host}.0.0.127.in-addr.arpa"),
         ("foreign", _) => format!("{word}.invalid"),

@@ -44,8 +44,7 @@ const HTTP_ENDPOINTS: &[&str] = &[
     "DELETE /v2/keys/",
 ];
 
-const QUERY_FLAGS: &[&str] =
-    &["verbose", "recursive", "dir", "quorum", "wait", "prevExist", "refresh", "ttl"];
+const QUERY_FLAGS: &[&str] = &["verbose", "recursive", "dir", "quorum", "wait", "prevExist", "refresh", "ttl"];
 
 /// Returns a random protobuf message of this layout.
 pub fn random_message(layout: &Message, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
@@ -70,9 +69,7 @@ impl MessageGenerator<'_> {
         for field in *fields {
             let count = match field.kind {
                 Kind::Message(_) if depth >= DEPTH_MAX => 0,
-                _ if (*first..=*last).contains(&field.number) => {
-                    u64::from(oneof_field == u64::from(field.number))
-                }
+                _ if (*first..=*last).contains(&field.number) => u64::from(oneof_field == u64::from(field.number)),
                 _ if field.repeated => {
                     self.dict.list(self.rng, 2, |rng, dict| {
                         MessageGenerator { rng, dict }.put_field(field, &mut key, depth, &mut out)
@@ -80,9 +77,7 @@ impl MessageGenerator<'_> {
                     continue;
                 }
                 // Without a hash the server computes one, which would take most of a search's time.
-                _ if field.name == "hashedPassword" && !self.dict.is_hashing_fast => {
-                    self.rng.chance(0.97).into()
-                }
+                _ if field.name == "hashedPassword" && !self.dict.is_hashing_fast => self.rng.chance(0.97).into(),
                 // Requests with many options are rarely valid.
                 _ if field.number == 1 || field.name == "key" => self.rng.chance(0.95).into(),
                 _ if field.number == 2 => self.rng.chance(0.7).into(),
@@ -207,8 +202,7 @@ impl RandomClient for EtcdClient {
             let mut login_request = Vec::new();
             put_field(&mut login_request, 1, self.account.name.as_bytes());
             put_field(&mut login_request, 2, self.account.secret.as_bytes());
-            self.login_stream =
-                Some(self.grpc.call(&mut out, "/etcdserverpb.Auth/Authenticate", &login_request));
+            self.login_stream = Some(self.grpc.call(&mut out, "/etcdserverpb.Auth/Authenticate", &login_request));
         }
         out
     }
@@ -224,8 +218,7 @@ impl RandomClient for EtcdClient {
             out.extend_from_slice(&CANCEL.to_be_bytes());
         }
         let &(method, service, name) = dict.pick_call(rng, METHODS);
-        self.grpc.timeout =
-            if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
+        self.grpc.timeout = if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
         let stream = self.begin_call(&format!("/{service}/{name}"), dict, out);
         let flags = if method.is_bidi_stream() || dict.is_unfinished { 0 } else { frame::END_STREAM };
         let mut send = |rng: &mut Rng, dict: &Dictionary| {
@@ -315,10 +308,9 @@ impl RandomClient for GatewayClient {
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         if dict.call_index.map_or_else(|| rng.chance(0.2), |index| index >= schema::PATHS.len()) {
-            let endpoint = dict.call_index.map_or_else(
-                || *rng.pick(HTTP_ENDPOINTS),
-                |index| HTTP_ENDPOINTS[index - schema::PATHS.len()],
-            );
+            let endpoint = dict
+                .call_index
+                .map_or_else(|| *rng.pick(HTTP_ENDPOINTS), |index| HTTP_ENDPOINTS[index - schema::PATHS.len()]);
             out.extend_from_slice(self.http_request(endpoint, rng, dict).as_bytes());
             return endpoint.into();
         }

@@ -61,15 +61,12 @@ impl RandomClient for FrameClient {
         match name {
             "RST_STREAM" => put_reset(out, stream, 8),
             "SETTINGS" => {
-                let settings =
-                    dict.list(rng, 3, |rng, dict| (rng.between(1, 6) as u16, dict.number(rng) as u32));
+                let settings = dict.list(rng, 3, |rng, dict| (rng.between(1, 6) as u16, dict.number(rng) as u32));
                 settings.chunks(frame::SIZE_MAX / 6).for_each(|chunk| put_settings(out, chunk));
             }
             "PING" => put_frames(out, &[0; 8], [frame::PING; 2], 0, 0),
             "WINDOW_UPDATE" => put_window_update(out, *rng.pick(&[0, stream]), dict.number(rng) as u32),
-            "unknown" => {
-                put_frames(out, dict.text(rng), [rng.below(16) as u8; 2], rng.below(64) as u8, stream)
-            }
+            "unknown" => put_frames(out, dict.text(rng), [rng.below(16) as u8; 2], rng.below(64) as u8, stream),
             _ => {
                 let &(method, service, call) = rng.pick(METHODS);
                 let message = etcd::random_message(etcd::layout_of(method), rng, dict);
@@ -99,13 +96,7 @@ impl RandomClient for FrameClient {
 pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
     let count = content.len().div_ceil(frame::SIZE_MAX);
     for (index, part) in content.chunks(frame::SIZE_MAX).enumerate() {
-        put_frame_header(
-            out,
-            part.len(),
-            kinds[index.min(1)],
-            if index + 1 == count { flags } else { 0 },
-            stream,
-        );
+        put_frame_header(out, part.len(), kinds[index.min(1)], if index + 1 == count { flags } else { 0 }, stream);
         out.extend_from_slice(part);
     }
 }

@@ -60,12 +60,7 @@ impl Dictionary {
 
     /// Generates up to `max_len` elements. If `width` is set, half of the lists instead repeat one element `width` times, with
     /// increasing counters. The last element of such a list may differ.
-    pub fn list<T>(
-        &self,
-        rng: &mut Rng,
-        max_len: u64,
-        mut generate: impl FnMut(&mut Rng, &Dictionary) -> T,
-    ) -> Vec<T> {
+    pub fn list<T>(&self, rng: &mut Rng, max_len: u64, mut generate: impl FnMut(&mut Rng, &Dictionary) -> T) -> Vec<T> {
         // Fork the generator, so that later random values do not depend on the width.
         let mut rng = rng.fork();
         let (count, is_long) = (rng.between(0, max_len), rng.chance(0.5));
@@ -93,8 +88,7 @@ impl Dictionary {
     }
 
     fn advance(&mut self, steps: usize) {
-        let advance =
-            |number: u64| (COUNTER_BASE..10 * COUNTER_BASE).contains(&number).then(|| number + steps as u64);
+        let advance = |number: u64| (COUNTER_BASE..10 * COUNTER_BASE).contains(&number).then(|| number + steps as u64);
         let counter = |text: &[u8]| str::from_utf8(text.last_chunk::<COUNTER_DIGITS>()?).ok()?.parse().ok();
         for text in &mut self.texts {
             if let Some(next) = counter(text).and_then(advance) {

@@ -6,8 +6,7 @@
 use quorate_base::Rng;
 use quorate_protocol::OpenSession;
 use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn,
-    Write,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write,
 };
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
@@ -60,8 +59,7 @@ impl NativeClient {
 
 impl RandomClient for NativeClient {
     fn connect(&mut self, rng: &mut Rng) -> Vec<u8> {
-        let (session, last_write_id) =
-            if rng.chance(0.3) { (self.session, self.last_write_id) } else { (0, 0) };
+        let (session, last_write_id) = if rng.chance(0.3) { (self.session, self.last_write_id) } else { (0, 0) };
         *self = NativeClient { session, last_write_id, ..NativeClient::default() };
         let hello = Hello { session, ttl_ms: 5_000, last_seen_revision: rng.below(3) };
         let mut out = Vec::new();
@@ -74,10 +72,8 @@ impl RandomClient for NativeClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        let weighted: Vec<RequestKind> =
-            kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
-        let kind =
-            dict.call_index.and_then(|index| kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted));
+        let weighted: Vec<RequestKind> = kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
+        let kind = dict.call_index.and_then(|index| kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted));
         let request = self.next_request_id(kind);
         let body = match kind {
             RequestKind::Hello => {
@@ -91,12 +87,9 @@ impl RandomClient for NativeClient {
             RequestKind::Read | RequestKind::ReadLocal => random_query(rng, dict).encode(),
             RequestKind::OpenSession => {
                 self.open_request_id = Some(request);
-                OpenSession {
-                    window: random_number(rng, dict) as u16,
-                    ttl_ms: random_number(rng, dict) as u32,
-                }
-                .encode()
-                .to_vec()
+                OpenSession { window: random_number(rng, dict) as u16, ttl_ms: random_number(rng, dict) as u32 }
+                    .encode()
+                    .to_vec()
             }
             RequestKind::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
             RequestKind::CloseSession | RequestKind::KeepAlive => dict.number(rng).to_le_bytes().to_vec(),
@@ -226,8 +219,7 @@ fn random_range(rng: &mut Rng, dict: &Dictionary) -> Range {
         Sort::Mod => Sort::Mod,
         Sort::Value => Sort::Value,
     };
-    let [revision, limit, min_mod, max_mod, min_create, max_create] =
-        [(); 6].map(|()| random_optional(rng, dict));
+    let [revision, limit, min_mod, max_mod, min_create, max_create] = [(); 6].map(|()| random_optional(rng, dict));
     let (limit, flags) = (limit as u32, random_flags(rng));
     Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
 }
@@ -237,8 +229,7 @@ fn add_node(rng: &mut Rng, dict: &Dictionary, nodes: &mut Vec<Node>) -> u32 {
     let index = nodes.len();
     nodes.push(Node::default());
     if index < NODES_MAX {
-        let [then, otherwise] =
-            [(); 2].map(|()| dict.list(rng, 2, |rng, dict| random_step(rng, dict, nodes)));
+        let [then, otherwise] = [(); 2].map(|()| dict.list(rng, 2, |rng, dict| random_step(rng, dict, nodes)));
         nodes[index] = Node { compares: dict.list(rng, 2, random_compare), then, otherwise };
     }
     index as u32
@@ -274,13 +265,7 @@ fn random_compare(rng: &mut Rng, dict: &Dictionary) -> Compare {
 fn random_history(rng: &mut Rng, dict: &Dictionary) -> HistoryQuery {
     let (key, end) = random_bounds(rng, dict);
     let revision = if rng.chance(0.5) { rng.below(3) } else { random_number(rng, dict) };
-    HistoryQuery {
-        key,
-        end,
-        revision,
-        sub_revision: random_optional(rng, dict) as u32,
-        flags: random_flags(rng),
-    }
+    HistoryQuery { key, end, revision, sub_revision: random_optional(rng, dict) as u32, flags: random_flags(rng) }
 }
 
 fn random_query(rng: &mut Rng, dict: &Dictionary) -> Query {

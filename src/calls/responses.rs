@@ -9,9 +9,7 @@ const BODY_MAX: usize = 256 << 20;
 /// Formats an HTTP/1.1 request. Each line of `headers` must end with CR LF.
 pub fn format_request(method: &str, target: &str, headers: &str, body: &str) -> String {
     let length = body.len();
-    format!(
-        "{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
-    )
+    format!("{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}")
 }
 
 /// Percent-encodes a part of a URL.

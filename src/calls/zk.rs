@@ -104,19 +104,13 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
         op::AUTH => put_digest(out, dict.text(rng), b"guess"),
         op::SASL => out.put_bytes(dict.text(rng)),
         op::MULTI => {
-            let mut codes =
-                vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
+            let mut codes = vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
             codes.extend((op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).filter(|_| rng.chance(0.7)));
             put_multi(&codes, rng, dict, out);
         }
         op::MULTI_READ => {
             let lists = [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
-            put_multi(
-                &[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], lists].concat(),
-                rng,
-                dict,
-                out,
-            );
+            put_multi(&[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], lists].concat(), rng, dict, out);
         }
         // This read switches the connection to ClickHouse Keeper's variant of `multiRead`.
         op::GET_DATA if rng.chance(0.05) => {

@@ -98,9 +98,7 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
     let (mut ended_count, mut highest): (usize, Option<(&Operation, Reply)>) = (0, None);
     for &(op, reply) in &completed {
         while ended_count < by_end.len() && by_end[ended_count].0.end < Some(op.start) {
-            if highest
-                .is_none_or(|(_, highest_reply)| by_end[ended_count].1.revision > highest_reply.revision)
-            {
+            if highest.is_none_or(|(_, highest_reply)| by_end[ended_count].1.revision > highest_reply.revision) {
                 highest = Some(by_end[ended_count]);
             }
             ended_count += 1;
@@ -121,15 +119,15 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
         return fail("two writes have the same revision", pair[0].0, pair[1].0);
     }
     let unknown = history.iter().filter(|op| op.reply.is_none() && op.request != RegisterOp::Read);
-    let possible_writes: HashSet<(u32, u64)> =
-        unknown.map(|op| (op.register, written_value(op.request))).collect();
+    let possible_writes: HashSet<(u32, u64)> = unknown.map(|op| (op.register, written_value(op.request))).collect();
     completed.sort_by_key(|(op, reply)| (reply.revision, !is_mutation(op, *reply)));
     let mut last_writes: std::collections::BTreeMap<u32, &Operation> = Default::default();
     for &(op, reply) in &completed {
         let expected = last_writes.get(&op.register).map_or(0, |op| written_value(op.request));
-        if reply.previous.is_some_and(|previous| {
-            previous != expected && !possible_writes.contains(&(op.register, previous))
-        }) {
+        if reply
+            .previous
+            .is_some_and(|previous| previous != expected && !possible_writes.contains(&(op.register, previous)))
+        {
             let earlier = last_writes.get(&op.register).copied().unwrap_or(op);
             return fail("an answer contradicts the changes before its revision", earlier, op);
         }

@@ -12,8 +12,7 @@ pub fn check_linearizable(history: &[Operation], states_max: usize) -> Result<()
     registers.sort_unstable();
     registers.dedup();
     for register in registers {
-        let register_ops: Vec<Operation> =
-            history.iter().filter(|op| op.register == register).copied().collect();
+        let register_ops: Vec<Operation> = history.iter().filter(|op| op.register == register).copied().collect();
         search(register, &relevant_ops(&register_ops), states_max)?;
     }
     Ok(())
@@ -178,8 +177,7 @@ fn choose(
     let apply = |index: usize| step(&ops[index], value);
     let observes_value = |index: usize| ops[index].reply.is_some_and(|reply| reply.previous.is_some());
     if candidate == 0
-        && let Some(&index) =
-            eligible.iter().find(|&&index| observes_value(index) && apply(index) == Some(value))
+        && let Some(&index) = eligible.iter().find(|&&index| observes_value(index) && apply(index) == Some(value))
     {
         return Some((index, value, true));
     }

@@ -24,10 +24,7 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
             let request = match rng.below(3) {
                 0 => RegisterOp::Read,
                 1 => RegisterOp::Write(n + 1),
-                _ => RegisterOp::CompareAndSwap {
-                    from: if rng.chance(0.5) { values[register] } else { 1 },
-                    to: n + 1,
-                },
+                _ => RegisterOp::CompareAndSwap { from: if rng.chance(0.5) { values[register] } else { 1 }, to: n + 1 },
             };
             let before = values[register];
             let reported = (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(before);
@@ -119,8 +116,7 @@ fn stale_reads_are_rejected() {
         let mut rng = Rng::new(seed ^ 0xbad);
         // Replace a read's response with that of a much earlier read.
         let Some(late) = (100..history.len()).find(|&n| {
-            history[n].request == RegisterOp::Read
-                && history[n].reply.is_some_and(|reply| reply.previous > Some(20))
+            history[n].request == RegisterOp::Read && history[n].reply.is_some_and(|reply| reply.previous > Some(20))
         }) else {
             continue;
         };
@@ -154,15 +150,11 @@ fn lost_and_duplicated_writes_are_rejected() {
     };
     let lost = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Read, 3, 4, 0)];
     assert!(check_linearizable(&lost, usize::MAX).is_err());
-    let doubled =
-        [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
+    let doubled = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
     assert!(check_linearizable(&doubled, usize::MAX).is_err());
     // A write with an unknown outcome may take effect late, but only once.
-    let mut late = vec![
-        op(RegisterOp::Write(5), 1, 1, 0),
-        op(RegisterOp::Write(6), 2, 3, 0),
-        op(RegisterOp::Read, 4, 5, 5),
-    ];
+    let mut late =
+        vec![op(RegisterOp::Write(5), 1, 1, 0), op(RegisterOp::Write(6), 2, 3, 0), op(RegisterOp::Read, 4, 5, 5)];
     (late[0].end, late[0].reply) = (None, None);
     assert!(check_linearizable(&late, usize::MAX).is_ok());
     late.extend([op(RegisterOp::Write(7), 6, 7, 5), op(RegisterOp::Read, 8, 9, 5)]);

@@ -5,9 +5,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::wire::{
-    self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
-};
+use quorate_protocol::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
 use quorate_tls::Socket;
 use rustls::ClientConfig;
 
@@ -57,14 +55,8 @@ impl Connection {
         socket.stream().set_nodelay(true)?;
         socket.stream().set_write_timeout(Some(WRITE_TIMEOUT))?;
         let last_received = Instant::now();
-        let mut conn = Connection {
-            socket,
-            output: Vec::new(),
-            input: Vec::new(),
-            consumed: 0,
-            last_received,
-            body_max: 0,
-        };
+        let mut conn =
+            Connection { socket, output: Vec::new(), input: Vec::new(), consumed: 0, last_received, body_max: 0 };
         wire::put_frame(&mut conn.output, RequestKind::Hello as u8, 0, &hello.encode());
         conn.flush()?;
         loop {

@@ -57,11 +57,7 @@ impl Error {
     pub fn is_ambiguous(&self) -> bool {
         matches!(
             self,
-            Error::Unknown
-                | Error::TimedOut(_)
-                | Error::SessionExpired
-                | Error::Unreachable { .. }
-                | Error::Thread(_)
+            Error::Unknown | Error::TimedOut(_) | Error::SessionExpired | Error::Unreachable { .. } | Error::Thread(_)
         )
     }
 }

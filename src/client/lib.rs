@@ -68,8 +68,7 @@ pub use config::{Config, Session, Tls};
 pub use error::Error;
 pub use pipe::{Completion, Pipe, RequestId};
 pub use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn,
-    flag,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, flag,
 };
 pub use quorate_protocol::reply::Status;
 pub use quorate_tls::TlsError;

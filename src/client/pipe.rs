@@ -312,10 +312,7 @@ impl Pipe {
     /// Whether the next write must wait. A slot of the session's window is reused only after its previous write has completed.
     fn is_window_full(&self) -> bool {
         let oldest = self.outstanding.keys().next();
-        self.session
-            .as_ref()
-            .zip(oldest)
-            .is_some_and(|(session, oldest)| oldest + session.window <= self.next_write_id)
+        self.session.as_ref().zip(oldest).is_some_and(|(session, oldest)| oldest + session.window <= self.next_write_id)
     }
 
     fn wait_while(&mut self, is_blocked: fn(&Pipe) -> bool) -> Result<(), Error> {
@@ -368,11 +365,8 @@ impl Pipe {
             match self.finish(request_id) {
                 Ok(reply) => {
                     let (session_id, params) = parse_session_reply(&reply)?;
-                    self.session = Some(ActiveSession {
-                        id: session_id,
-                        window: u64::from(params.window),
-                        ttl_ms: params.ttl_ms,
-                    });
+                    self.session =
+                        Some(ActiveSession { id: session_id, window: u64::from(params.window), ttl_ms: params.ttl_ms });
                     return Ok(());
                 }
                 // The response was lost, so retry. If a session was opened, it expires unused.
@@ -489,12 +483,8 @@ impl Pipe {
         self.conn = None;
         self.server_index += 1;
         // Requests that cannot be retried fail with an unknown outcome.
-        let lost_ids: Vec<u64> = self
-            .outstanding
-            .iter()
-            .filter(|(_, pending)| pending.retry == Retry::No)
-            .map(|(n, _)| *n)
-            .collect();
+        let lost_ids: Vec<u64> =
+            self.outstanding.iter().filter(|(_, pending)| pending.retry == Retry::No).map(|(n, _)| *n).collect();
         for id in lost_ids {
             self.complete(id, Err(Error::Unknown));
         }
@@ -532,8 +522,7 @@ impl Pipe {
     /// Connects to the current server, resends all pending requests and resumes the watches.
     fn try_server(&mut self) -> io::Result<Connection> {
         let server = &self.config.servers[self.server_index % self.config.servers.len()];
-        let (session_id, ttl_ms) =
-            self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
+        let (session_id, ttl_ms) = self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
         let hello = Hello { session: session_id, ttl_ms, last_seen_revision: self.seen_revision };
         let tls = self.config.tls.as_ref().map(|tls| &tls.0);
         let mut conn = Connection::connect(server, tls, hello, self.config.connect_timeout)?;
@@ -572,8 +561,7 @@ mod tests {
     fn writes_of_an_expired_session_are_not_resent() {
         let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
         for id in [1, 2] {
-            pipe.outstanding
-                .insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, abandoned: false });
+            pipe.outstanding.insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, abandoned: false });
         }
         pipe.complete(1, Err(Error::SessionExpired));
         pipe.disconnect();

@@ -191,12 +191,8 @@ pub fn parse_lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error>
     let (records, next) =
         tail.split_at_checked(tail.len().checked_sub(next).ok_or(MALFORMED_REPLY)?).ok_or(MALFORMED_REPLY)?;
     let keys = Record::decode_all(records).map(|record| record.key.to_vec()).collect();
-    let lease = Lease {
-        lease: read_u64(body, 0)?,
-        granted_s: read_u64(body, 8)?,
-        remaining_ms: read_u64(body, 16)?,
-        keys,
-    };
+    let lease =
+        Lease { lease: read_u64(body, 0)?, granted_s: read_u64(body, 8)?, remaining_ms: read_u64(body, 16)?, keys };
     Ok((lease, (!next.is_empty()).then(|| next.to_vec())))
 }
 
@@ -223,8 +219,5 @@ pub fn parse_totals(reply: &Reply<'_>) -> Result<Totals, Error> {
 }
 
 fn read_u64(body: &[u8], offset: usize) -> Result<u64, Error> {
-    body.get(offset..offset + 8)
-        .and_then(|word| word.try_into().ok())
-        .map(u64::from_le_bytes)
-        .ok_or(MALFORMED_REPLY)
+    body.get(offset..offset + 8).and_then(|word| word.try_into().ok()).map(u64::from_le_bytes).ok_or(MALFORMED_REPLY)
 }

@@ -41,10 +41,7 @@ impl Handle {
         }
     }
 
-    pub fn submit<T>(
-        &self,
-        command: impl FnOnce(ReplySender<T>) -> Command,
-    ) -> oneshot::Receiver<Result<T, Error>> {
+    pub fn submit<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> oneshot::Receiver<Result<T, Error>> {
         let (reply, result) = oneshot::channel();
         self.send(command(reply));
         result
@@ -71,8 +68,7 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
         Ok(pipe) => {
             let _ = reply.send(Ok(()));
             let (queued, replies, deadlines, watchers) = Default::default();
-            Worker { pipe, timeout, commands, wake_reader, woken, queued, replies, deadlines, watchers }
-                .run();
+            Worker { pipe, timeout, commands, wake_reader, woken, queued, replies, deadlines, watchers }.run();
         }
     };
     std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(thread_error)?;
@@ -180,8 +176,7 @@ impl Worker {
 
     /// Sleeps until the server sends something, a command arrives, or the next deadline passes.
     fn wait(&mut self) {
-        let deadline =
-            self.deadlines.front().map(|first| first.0).or(self.queued.front().map(|first| first.0));
+        let deadline = self.deadlines.front().map(|first| first.0).or(self.queued.front().map(|first| first.0));
         let timeout = match self.pipe.stream() {
             None => Some(RETRY_DELAY),
             Some(_) if self.pipe.has_output() || !self.queued.is_empty() && self.pipe.has_capacity() => {

@@ -104,8 +104,7 @@ impl Browser {
             return None;
         }
         // Do not keep a copy, because a live view forces writes to copy pages.
-        let view =
-            latest.1.take().filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
+        let view = latest.1.take().filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
         if view.is_none() {
             *request_id = self.request_view(page);
         }

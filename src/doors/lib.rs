@@ -14,8 +14,7 @@ mod browse;
 mod memcached;
 
 pub use all::{
-    AllSessions, AnySession, Args, Configs, Doors, DowncastSession, NAMES, Servers, door_index, listener,
-    listeners,
+    AllSessions, AnySession, Args, Configs, Doors, DowncastSession, NAMES, Servers, door_index, listener, listeners,
 };
 pub use browse::{SessionRef, StateView, TopN};
 pub use quorate_consul as consul;

@@ -12,8 +12,8 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
 use super::{
-    Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings, Outcome,
-    ReadResult, SessionAccess, StopReason, TlsMode, Usage, WriteHeader,
+    Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings, Outcome, ReadResult,
+    SessionAccess, StopReason, TlsMode, Usage, WriteHeader,
 };
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
@@ -60,13 +60,8 @@ enum Request<'a> {
 impl Door for Memcached {
     type Session = Session;
 
-    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
-        name: "memcached",
-        tls: TlsMode::Off,
-        http2: false,
-        dev_port: None,
-        datagrams: false,
-    }];
+    const LISTENERS: &'static [ListenerSpec] =
+        &[ListenerSpec { name: "memcached", tls: TlsMode::Off, http2: false, dev_port: None, datagrams: false }];
 
     fn open(&mut self, _: &mut Cx<'_>, _: Listener, _: SocketAddr, _: Option<&Identity>) -> Session {
         Session::default()
@@ -94,8 +89,7 @@ impl Door for Memcached {
             session.is_pending = true;
             match request {
                 Some(Request::Set(key, value)) if (1..=ops::KEY_MAX).contains(&key.len()) => {
-                    let put =
-                        Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() }).encode();
+                    let put = Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() }).encode();
                     cx.write(&PUT, 0, |payload| payload.extend_from_slice(&put));
                 }
                 Some(Request::Get(key)) if (1..=ops::KEY_MAX).contains(&key.len()) => {
@@ -108,8 +102,7 @@ impl Door for Memcached {
     }
 
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, outcome: Outcome<'_>) {
-        let reply =
-            if let Outcome::Done { mut reply, .. } = outcome { Reply::decode(&mut reply) } else { None };
+        let reply = if let Outcome::Done { mut reply, .. } = outcome { Reply::decode(&mut reply) } else { None };
         match reply {
             Some(Reply { status: Status::Ok, .. }) => respond(session, cx, b"STORED\r\n"),
             Some(reply) => respond(session, cx, format!("SERVER_ERROR {}\r\n", reply.status).as_bytes()),
@@ -209,22 +202,16 @@ mod tests {
 
         let mut doors = Doors { memcached: Some(Memcached), ..Doors::default() };
         let mut pending = PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
-        let (conn, mut link, mut machine) =
-            (ConnId { slot: 0, generation: 1 }, Link::default(), Machine::new());
+        let (conn, mut link, mut machine) = (ConnId { slot: 0, generation: 1 }, Link::default(), Machine::new());
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         let session = &mut doors.open(&mut cx, LISTENER, address, None).unwrap();
-        assert_eq!(
-            doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes,
-            0,
-            "the value is incomplete"
-        );
+        assert_eq!(doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes, 0, "the value is incomplete");
         doors.on_bytes(session, &mut cx, b"drop a\r\nset a 0 0 5\r\nhello\r\n");
 
         let (_, _, commands) = pending.take_commands(Vec::new());
         let ctx = ApplyContext { index: Index(1), wall_ms: 0, ticks: Nanos(0), level: 1 };
         let mut effects = Effects::new(true);
-        let _ =
-            machine.apply(&ctx, &Command::decode_all(&commands).next().unwrap(), true, &mut effects).unwrap();
+        let _ = machine.apply(&ctx, &Command::decode_all(&commands).next().unwrap(), true, &mut effects).unwrap();
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         doors.on_outcome(session, &mut cx, 0, Outcome::Done { index: ctx.index, reply: &effects.reply });
         doors.on_bytes(session, &mut cx, b"get a\r\n");

@@ -73,8 +73,7 @@ impl DiskSpace {
     /// checkpoint writes at most `memory_bytes`. The cleaner keeps the used extents below 1.4 times the state.
     pub fn single_node_state_limit(disk_limit: u64, params: &Params, memory_bytes: u64) -> u64 {
         let page_file_bytes = disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes()) / 10 * 9;
-        (page_file_bytes.saturating_sub(memory_bytes) / 7 * 5)
-            .max(DiskSpace::state_limit_for(disk_limit, params))
+        (page_file_bytes.saturating_sub(memory_bytes) / 7 * 5).max(DiskSpace::state_limit_for(disk_limit, params))
     }
 
     /// The smallest disk limit for segments of this size.
@@ -92,18 +91,12 @@ impl DiskSpace {
         let defaults = Params::default();
         // One slot for each 16 KiB, regardless of the segment size.
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
-        let params = Params {
-            segment_bytes: self.segment_bytes,
-            header_slots,
-            segments_max: self.segments_max,
-            ..defaults
-        };
+        let params =
+            Params { segment_bytes: self.segment_bytes, header_slots, segments_max: self.segments_max, ..defaults };
         // The reserve must hold the batches that are in flight when the log fills up.
-        let reserved_segments =
-            (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
-        let non_log_bytes = self
-            .disk_limit
-            .saturating_sub(OVERHEAD_BYTES + u64::from(self.segments_max) * self.segment_bytes);
+        let reserved_segments = (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
+        let non_log_bytes =
+            self.disk_limit.saturating_sub(OVERHEAD_BYTES + u64::from(self.segments_max) * self.segment_bytes);
         let extra_segments = ((non_log_bytes / 10).min(LOG_EXTRA_MAX) / self.segment_bytes) as u32;
         // Preallocate two segments beyond the reserve, so that the log can be recycled even if no further file fits on the disk.
         Params { reserved_segments, segments: reserved_segments + 2, extra_segments, ..params }
@@ -140,15 +133,9 @@ mod tests {
                     let params = space.params();
                     assert_eq!(params.validate(), Ok(()), "{disk_limit}");
                     let log_bytes = u64::from(params.files_max()) * params.segment_bytes;
-                    assert!(
-                        log_bytes + 2 * space.snapshot_bytes_max + OVERHEAD_BYTES <= disk_limit,
-                        "{space:?}"
-                    );
+                    assert!(log_bytes + 2 * space.snapshot_bytes_max + OVERHEAD_BYTES <= disk_limit, "{space:?}");
                     assert!(params.segments_max >= params.reserved_segments + 4, "{params:?}");
-                    assert!(
-                        space.state_limit() >= STATE_MIN / 8 * 7
-                            && space.state_limit() < space.snapshot_bytes_max
-                    );
+                    assert!(space.state_limit() >= STATE_MIN / 8 * 7 && space.state_limit() < space.snapshot_bytes_max);
                     assert!(
                         space.state_limit() + space.state_limit() / 4 >= previous_limit,
                         "more room, less state: {space:?}"

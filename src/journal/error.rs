@@ -53,14 +53,7 @@ pub enum OpenError {
         "{file} at offset {offset} has format {found}, written by {written_by}; this is {current_build}, which reads format {supported}. \
          Nothing was changed: start {written_by} again, or a build that reads both"
     )]
-    UnsupportedFormat {
-        file: File,
-        offset: u64,
-        found: u16,
-        supported: u16,
-        written_by: Build,
-        current_build: Build,
-    },
+    UnsupportedFormat { file: File, offset: u64, found: u16, supported: u16, written_by: Build, current_build: Build },
 
     #[error("{file} is missing, it held a part of the log; restore it, or replace this member by a new one")]
     Missing { file: File },
@@ -88,9 +81,7 @@ pub enum OpenError {
     )]
     BatchLost { index: Index, file: File, offset: u64 },
 
-    #[error(
-        "the snapshot comes from a build that did not support restoring; save it again from a newer build"
-    )]
+    #[error("the snapshot comes from a build that did not support restoring; save it again from a newer build")]
     OldSnapshot,
 
     #[error("the log's sizes are invalid: {0}; correct them and format again")]

@@ -71,9 +71,7 @@ fn create_files(
     params.validate().map_err(OpenError::InvalidParams)?;
     let base = snapshot_base.unwrap_or_default();
     let snapshot_file = File::Snapshot(base.index);
-    if let Some((file, _)) =
-        disk.files()?.iter().find(|(file, _)| snapshot_base.is_none() || *file != snapshot_file)
-    {
+    if let Some((file, _)) = disk.files()?.iter().find(|(file, _)| snapshot_base.is_none() || *file != snapshot_file) {
         return Err(OpenError::Exists { file: *file });
     }
     for index in 0..params.segments {

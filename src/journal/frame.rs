@@ -172,15 +172,14 @@ impl Frame {
 
     /// Iterates over the batch headers, newest first. `page` must be the page from which this frame was decoded.
     pub fn headers<'a>(&self, page: &'a [u8]) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
-        page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES]
-            .chunks_exact(ENTRY_BYTES)
-            .filter_map(|entry| {
-                let u32_at =
-                    |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
+        page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES].chunks_exact(ENTRY_BYTES).filter_map(
+            |entry| {
+                let u32_at = |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
                 let header = BatchHeader::decode(entry).ok()?;
                 let (file, slot) = (u32_at(BATCH_HEADER_BYTES), u32_at(BATCH_HEADER_BYTES + 4));
                 Some((header, BatchLocation { file, slot, page: u32_at(BATCH_HEADER_BYTES + 8) }))
-            })
+            },
+        )
     }
 
     pub fn new(kind: Kind, index: Index) -> Frame {
@@ -213,8 +212,7 @@ mod tests {
 
     fn headers(count: u64) -> VecDeque<Entry> {
         let header = |n| {
-            let batch =
-                BatchBuilder::default().seal(ClusterId(1), Epoch(1), Index(n), Chain(0), 0, 0, Nanos(0));
+            let batch = BatchBuilder::default().seal(ClusterId(1), Epoch(1), Index(n), Chain(0), 0, 0, Nanos(0));
             Entry::new(batch.header(), BatchLocation { file: 3, slot: n as u32, page: 7 })
         };
         (1..=count).map(header).collect()

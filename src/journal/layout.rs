@@ -74,9 +74,7 @@ impl Params {
             return Err("header_slots must leave room for a batch in the header zone and in the body zone");
         }
         if self.window_batches == 0 || self.segments < 2 || self.segments_max < self.segments {
-            return Err(
-                "window_batches must be at least 1, segments at least 2, segments_max at least segments",
-            );
+            return Err("window_batches must be at least 1, segments at least 2, segments_max at least segments");
         }
         Ok(())
     }

@@ -221,19 +221,17 @@ impl Log {
     pub fn free_bytes(&self, can_grow: bool) -> u64 {
         let params = &self.params;
         let creatable = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
-        let segments = (self.free_files.len() as u64 + u64::from(creatable))
-            .saturating_sub(params.reserved_segments.into());
+        let segments =
+            (self.free_files.len() as u64 + u64::from(creatable)).saturating_sub(params.reserved_segments.into());
         segments * params.segment_bytes + self.segment_free_bytes()
     }
 
     /// Bytes left in the current segment: in proportion to its free slots or its free pages, whichever is less.
     fn segment_free_bytes(&self) -> u64 {
         let Some(segment) = self.segments.back() else { return 0 };
-        let slots = self.last_index().next().0.saturating_sub(segment.first_index.0)
-            * self.params.segment_bytes
+        let slots = self.last_index().next().0.saturating_sub(segment.first_index.0) * self.params.segment_bytes
             / u64::from(self.params.slots());
-        let is_in_segment =
-            |entry: &&LogEntry| entry.location.is_some_and(|location| location.file == segment.file);
+        let is_in_segment = |entry: &&LogEntry| entry.location.is_some_and(|location| location.file == segment.file);
         let end = self.entries.back().filter(is_in_segment).and_then(LogEntry::end_page).unwrap_or(0);
         let pages = u64::from(end.saturating_sub(self.params.header_slots)) * self.params.segment_bytes
             / u64::from(self.params.segment_pages() - self.params.header_slots);
@@ -246,9 +244,7 @@ impl Log {
         let header = *batch.header();
         assert_eq!(header.index, self.last_index().next(), "batches are appended in order");
         assert!(batch.block().len() <= self.params.batch_max(), "a batch must fit one segment");
-        if let Some(prev) =
-            self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain))
-        {
+        if let Some(prev) = self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain)) {
             assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
         }
         let mut writes = Vec::with_capacity(3);
@@ -267,8 +263,7 @@ impl Log {
         if self.recent_headers.len() > HEADERS_MAX {
             self.recent_headers.pop_front();
         }
-        let frame =
-            Frame { slot: location.slot, ..self.frame(Kind::Batch, header.index, self.segments.len() - 1) };
+        let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, header.index, self.segments.len() - 1) };
         writes.push(body_write(location, batch));
         writes.push(Write {
             file: File::Segment(location.file),
@@ -313,9 +308,7 @@ impl Log {
     fn next_location(&self, index: Index, length: u32) -> Option<BatchLocation> {
         let segment = self.segments.back()?;
         let page = match self.entries.back() {
-            Some(entry) if entry.location.is_some_and(|location| location.file == segment.file) => {
-                entry.end_page()?
-            }
+            Some(entry) if entry.location.is_some_and(|location| location.file == segment.file) => entry.end_page()?,
             _ if segment.first_index == index => self.params.header_slots,
             _ => return None,
         };
@@ -369,10 +362,8 @@ impl Log {
 
     /// Re-encodes the frame of a retained batch. It includes the preceding headers, stopping at an unknown one.
     pub fn rebuild_frame(&self, index: Index) -> Write {
-        let location = self
-            .entry(index)
-            .and_then(|entry| entry.location)
-            .expect("only batches with a place have frames");
+        let location =
+            self.entry(index).and_then(|entry| entry.location).expect("only batches with a place have frames");
         let position = self.segment_position(location.file).expect("a place lies in a segment in use");
         let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, index, position) };
         Write {
@@ -482,8 +473,7 @@ impl Log {
 
     /// Moves the segments that hold no retained batch to the free list.
     pub fn release_segments(&mut self) {
-        let used: BTreeSet<u32> =
-            self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
+        let used: BTreeSet<u32> = self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
         let free_files = &mut self.free_files;
         self.segments.retain(|segment| {
             let in_use = used.contains(&segment.file);

@@ -97,20 +97,16 @@ impl Root {
     pub fn peek_len(bytes: &[u8]) -> Option<usize> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let is_root = u32_at(header, 0) == MAGIC && u32_at(header, 4) == u32::from(VERSION);
-        (is_root && u32_at(header, 36) == checksum::crc32c(&header[..36])).then(|| {
-            HEADER_BYTES + EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize + u32_at(header, 24) as usize
-        })
+        (is_root && u32_at(header, 36) == checksum::crc32c(&header[..36]))
+            .then(|| HEADER_BYTES + EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize + u32_at(header, 24) as usize)
     }
 
     /// Returns `None` if `bytes` does not start with a valid root.
     pub fn decode(bytes: &[u8]) -> Option<Root> {
         let (header, rest) = bytes.get(..Root::peek_len(bytes)?)?.split_at(HEADER_BYTES);
         let (extents, manifest) = rest.split_at(EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize);
-        let decode_extent = |bytes: &[u8]| Extent {
-            number: u64_at(bytes, 0),
-            checksum: u64_at(bytes, 8),
-            slot: u32_at(bytes, 16),
-        };
+        let decode_extent =
+            |bytes: &[u8]| Extent { number: u64_at(bytes, 0), checksum: u64_at(bytes, 8), slot: u32_at(bytes, 16) };
         let root = Root {
             index: Index(u64_at(header, 8)),
             extent_bytes: u32_at(header, 16).into(),
@@ -134,10 +130,7 @@ impl Root {
     }
 
     pub fn extent(&self, number: u64) -> Option<Extent> {
-        self.extents
-            .binary_search_by_key(&number, |extent| extent.number)
-            .ok()
-            .map(|index| self.extents[index])
+        self.extents.binary_search_by_key(&number, |extent| extent.number).ok().map(|index| self.extents[index])
     }
 
     /// Maps a range of the stream to disk reads. Returns `None` if the range overlaps an extent that this root does not list.
@@ -148,8 +141,7 @@ impl Root {
             let len = (size - extent_offset).min(end - position) as usize;
             let (file, start) = locate(extent.slot, size);
             let skip = extent_offset as usize % PAGE;
-            let (offset, aligned_len) =
-                (start + extent_offset - skip as u64, (skip + len).next_multiple_of(PAGE));
+            let (offset, aligned_len) = (start + extent_offset - skip as u64, (skip + len).next_multiple_of(PAGE));
             reads.push(AlignedRead { file, offset, aligned_len, skip, len });
             position += len as u64;
         }
@@ -173,8 +165,7 @@ mod tests {
     use super::*;
 
     fn root() -> Root {
-        let extents =
-            [(3, 70), (4, 2), (9, 0)].map(|(number, slot)| Extent { number, checksum: number << 40, slot });
+        let extents = [(3, 70), (4, 2), (9, 0)].map(|(number, slot)| Extent { number, checksum: number << 40, slot });
         Root { index: Index(12), extent_bytes: 8192, extents: extents.to_vec(), manifest: vec![7; 300] }
     }
 

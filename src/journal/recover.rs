@@ -98,16 +98,8 @@ pub fn open(
     owner: ExpectedOwner,
     random: u64,
 ) -> Result<OpenedJournal, OpenError> {
-    let RecoveryPlan {
-        superblock,
-        mut log,
-        snapshots,
-        report,
-        frames_to_repair,
-        stale_bodies,
-        orphan_files,
-        ..
-    } = plan_recovery(disk, params, owner, true)?;
+    let RecoveryPlan { superblock, mut log, snapshots, report, frames_to_repair, stale_bodies, orphan_files, .. } =
+        plan_recovery(disk, params, owner, true)?;
     for file in orphan_files {
         disk.remove(file)?;
     }
@@ -136,22 +128,11 @@ pub fn open(
     next.write(disk)?;
     let hard_state = next.hard_state.clone();
     log.superblock = next;
-    Ok(OpenedJournal {
-        cluster: log.superblock.cluster,
-        node: log.superblock.node,
-        hard_state,
-        log,
-        snapshots,
-        report,
-    })
+    Ok(OpenedJournal { cluster: log.superblock.cluster, node: log.superblock.node, hard_state, log, snapshots, report })
 }
 
 /// Examines a data directory without writing, and reads every byte of it.
-pub fn examine(
-    disk: &mut impl BlockingDisk,
-    params: &Params,
-    owner: ExpectedOwner,
-) -> Result<RecoveryPlan, OpenError> {
+pub fn examine(disk: &mut impl BlockingDisk, params: &Params, owner: ExpectedOwner) -> Result<RecoveryPlan, OpenError> {
     plan_recovery(disk, params, owner, false)
 }
 
@@ -204,13 +185,9 @@ fn plan_recovery(
         .collect();
     let snapshots = files.iter().filter_map(|(file, _)| file.snapshot_index());
     let snapshots: Vec<Index> = snapshots.collect::<BTreeSet<_>>().into_iter().collect();
-    let snapshot_index = if was_sole_voter(&superblock) {
-        newest_sealed_snapshot(disk, superblock.cluster, &files)
-    } else {
-        Index(0)
-    };
-    let scan =
-        scan::scan_log(disk, &superblock, &params, &segments, !trust_frames || was_sole_voter(&superblock))?;
+    let snapshot_index =
+        if was_sole_voter(&superblock) { newest_sealed_snapshot(disk, superblock.cluster, &files) } else { Index(0) };
+    let scan = scan::scan_log(disk, &superblock, &params, &segments, !trust_frames || was_sole_voter(&superblock))?;
     let mut classifier = SlotClassifier {
         superblock: &superblock,
         params: &params,
@@ -267,9 +244,8 @@ fn check_owner(superblock: &Superblock, owner: ExpectedOwner) -> Result<(), Open
 
 /// The index of the newest sealed snapshot.
 fn newest_sealed_snapshot(disk: &mut impl BlockingDisk, cluster: ClusterId, files: &[(File, u64)]) -> Index {
-    let sealed_index = |&(file, _): &(File, u64)| {
-        file.snapshot_index().filter(|_| snapshot::inspect(disk, cluster, file).is_ok())
-    };
+    let sealed_index =
+        |&(file, _): &(File, u64)| file.snapshot_index().filter(|_| snapshot::inspect(disk, cluster, file).is_ok());
     files.iter().filter_map(sealed_index).max().unwrap_or_default()
 }
 
@@ -321,9 +297,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         let mut index = base.index;
         let mut chain = base.chain;
         let mut entries = Vec::new();
-        while let Some(record) =
-            self.scan.records.get(&index).copied().filter(|record| record.header.chain == chain)
-        {
+        while let Some(record) = self.scan.records.get(&index).copied().filter(|record| record.header.chain == chain) {
             if index < self.superblock.recycled_index || !self.is_body_intact(&record) {
                 break;
             }
@@ -355,9 +329,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
             let record = self.scan.records.get(&index).copied();
             let is_in_window = index.0 <= watermark.0 + window_batches || planted::is(Bug::IgnoreWatermark);
             let intact_record = match record {
-                Some(record)
-                    if self.continues_chain(&record.header, chain, index) && self.is_body_intact(&record) =>
-                {
+                Some(record) if self.continues_chain(&record.header, chain, index) && self.is_body_intact(&record) => {
                     Some(record)
                 }
                 Some(_) => None,
@@ -369,12 +341,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                     verdict.frames_to_repair.push(index);
                 }
                 chain = Some(record.header.chain);
-                verdict.entries.push(log_entry(
-                    index,
-                    Some(record.header),
-                    SlotState::Present,
-                    Some(record.location),
-                ));
+                verdict.entries.push(log_entry(index, Some(record.header), SlotState::Present, Some(record.location)));
             } else if !is_expected {
                 return Ok(());
             } else {
@@ -383,17 +350,14 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                 let has_own_frame = record.is_some_and(|record| self.has_own_frame(&record));
                 // A batch is acknowledged only after both its body and its frame are durable. If its frame is intact, it may have
                 // been acknowledged, so only a sole voter may truncate it.
-                if (torn && is_in_window && (!has_own_frame || is_sole_voter))
-                    || planted::is(Bug::CutAtFirstBadSum)
-                {
+                if (torn && is_in_window && (!has_own_frame || is_sole_voter)) || planted::is(Bug::CutAtFirstBadSum) {
                     let slots = self.scan.last_index.0 - index.prev().0;
                     verdict.truncation =
                         Some(Truncation { after: index.prev(), slots, had_intact_frame: has_own_frame });
                     return Ok(());
                 }
                 if is_sole_voter && !is_covered {
-                    let location =
-                        record.map_or(BatchLocation { file: 0, slot: 0, page: 0 }, |record| record.location);
+                    let location = record.map_or(BatchLocation { file: 0, slot: 0, page: 0 }, |record| record.location);
                     let (file, offset) = (File::Segment(location.file), location.body_offset());
                     return Err(OpenError::BatchLost { index, file, offset });
                 }
@@ -409,9 +373,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     /// Whether the superblock lists this node as the only voter, and the log has no later configuration.
     fn is_sole_voter(&self) -> bool {
         let config_index = self.superblock.hard_state.config_index;
-        let is_later_config = |record: &BatchRecord| {
-            record.header.flags & flag::CONFIG != 0 && record.header.index > config_index
-        };
+        let is_later_config =
+            |record: &BatchRecord| record.header.flags & flag::CONFIG != 0 && record.header.index > config_index;
         was_sole_voter(self.superblock) && !self.scan.records.values().any(is_later_config)
     }
 
@@ -420,8 +383,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     }
 
     fn continues_chain(&self, header: &BatchHeader, chain: Option<Chain>, index: Index) -> bool {
-        header.index == index
-            && (chain.is_none_or(|chain| chain == header.prev) || planted::is(Bug::SkipChainCheck))
+        header.index == index && (chain.is_none_or(|chain| chain == header.prev) || planted::is(Bug::SkipChainCheck))
     }
 
     /// Whether the body on disk matches `record`. Configuration batches are always read, because startup needs them and nothing
@@ -440,8 +402,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     fn verify_body(&mut self, index: Index, location: BatchLocation) -> Option<BatchHeader> {
         let (file, end) = (File::Segment(location.file), self.params.segment_pages());
         let file_scan = self.scan.files.iter().find(|file_scan| file_scan.file == location.file)?;
-        let slot_matches = file_scan.sequence == 0
-            || file_scan.first_index.0 + u64::from(location.slot - STATE_SLOTS) == index.0;
+        let slot_matches =
+            file_scan.sequence == 0 || file_scan.first_index.0 + u64::from(location.slot - STATE_SLOTS) == index.0;
         if !slot_matches || !location.is_within(self.params) {
             return None;
         }
@@ -453,12 +415,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
 
     /// Looks for a batch that no surviving frame records. It can be after its predecessor, or at the start of a segment that
     /// begins with `index`.
-    fn find_unframed_batch(
-        &mut self,
-        index: Index,
-        chain: Option<Chain>,
-        verdict: &Verdict,
-    ) -> Option<BatchRecord> {
+    fn find_unframed_batch(&mut self, index: Index, chain: Option<Chain>, verdict: &Verdict) -> Option<BatchRecord> {
         let expected_chain = self.scan.records.get(&index.next()).map(|record| record.header.prev);
         self.candidate_locations(index, verdict).into_iter().find_map(|location| {
             let header = self.verify_body(index, location)?;
@@ -483,11 +440,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         }
         let starts_at_index = |file: &&FileScan| file.sequence > 0 && file.first_index == index;
         for file in self.scan.files.iter().filter(starts_at_index) {
-            locations.push(BatchLocation {
-                file: file.file,
-                slot: STATE_SLOTS,
-                page: self.params.header_slots,
-            });
+            locations.push(BatchLocation { file: file.file, slot: STATE_SLOTS, page: self.params.header_slots });
         }
         locations
     }
@@ -495,8 +448,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     /// Finds the leftover bodies of truncated batches just after the end of the log.
     fn find_stale_bodies(&mut self, verdict: &Verdict) -> Vec<BatchLocation> {
         let last = verdict.entries.last().map_or(verdict.start.index, |entry| entry.slot.index);
-        let chain =
-            verdict.entries.last().map_or(Some(verdict.start.chain), |entry| Some(entry.slot.header?.chain));
+        let chain = verdict.entries.last().map_or(Some(verdict.start.chain), |entry| Some(entry.slot.header?.chain));
         let mut locations = self.candidate_locations(last.next(), verdict);
         locations.retain(|&location| {
             self.verify_body(last.next(), location)
@@ -506,25 +458,13 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     }
 }
 
-fn log_entry(
-    index: Index,
-    header: Option<BatchHeader>,
-    state: SlotState,
-    location: Option<BatchLocation>,
-) -> LogEntry {
+fn log_entry(index: Index, header: Option<BatchHeader>, state: SlotState, location: Option<BatchLocation>) -> LogEntry {
     LogEntry { slot: Slot { index, header, state }, location }
 }
 
 /// Builds the in-memory log from the classified slots. Files without a recovered batch become free.
-fn build_log(
-    superblock: Superblock,
-    params: &Params,
-    scan: &LogScan,
-    verdict: &mut Verdict,
-    files: &[u32],
-) -> Log {
-    let used_files: BTreeSet<u32> =
-        verdict.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
+fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &mut Verdict, files: &[u32]) -> Log {
+    let used_files: BTreeSet<u32> = verdict.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
     let mut next_sequence = scan.max_sequence + 1;
     let mut segments: Vec<Segment> = Vec::new();
     for &file in &used_files {
@@ -580,12 +520,7 @@ impl Log {
 
     /// Reads about `max_bytes` of batches from `from` on, for replay before the event loop runs. Stops at the first slot that is
     /// not present.
-    pub fn read(
-        &self,
-        disk: &mut impl BlockingDisk,
-        from: Index,
-        max_bytes: usize,
-    ) -> Result<Vec<Batch>, DiskFault> {
+    pub fn read(&self, disk: &mut impl BlockingDisk, from: Index, max_bytes: usize) -> Result<Vec<Batch>, DiskFault> {
         let mut batches: Vec<Batch> = Vec::new();
         let (mut index, mut total) = (from, 0);
         while total < max_bytes {

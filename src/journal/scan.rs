@@ -46,13 +46,11 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
     /// Returns `count` pages from `page` on, or fewer at the end of the file.
     pub fn read_pages(&mut self, file: File, end: u32, page: u32, count: u32) -> &[u8] {
         let count = count.min(end.saturating_sub(page));
-        let is_buffered =
-            file == self.file && page >= self.start && page + count <= self.start + self.buffered_pages;
+        let is_buffered = file == self.file && page >= self.start && page + count <= self.start + self.buffered_pages;
         if !is_buffered {
             // A backward scan needs both the preceding pages and the rest of this batch, so centre the buffer on `page`.
             let is_backward = file == self.file && page < self.start;
-            let start =
-                if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
+            let start = if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
             let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
             self.fill(file, end, start, count.min(end.saturating_sub(start)));
         }
@@ -144,8 +142,7 @@ pub(crate) fn scan_log(
     files: &[u32],
     full_scan: bool,
 ) -> Result<LogScan, OpenError> {
-    let mut log_scan =
-        LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
+    let mut log_scan = LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
     log_scan.eras.insert(superblock.era, superblock.era_start);
     let mut reader = BufferedReader::new(disk);
     let stop_at_first_gap = planted::is(Bug::EndAtFirstGap);
@@ -162,8 +159,7 @@ pub(crate) fn scan_log(
         let zone = &zones[i];
         let is_complete = zone.end == params.header_slots || stop_at_first_gap;
         if !is_complete
-            && (zone.scan.sequence == max_sequence
-                || zones.iter().any(|other| other.references_unread_slot_of(zone)))
+            && (zone.scan.sequence == max_sequence || zones.iter().any(|other| other.references_unread_slot_of(zone)))
         {
             zones[i] = read_frames(&mut reader, superblock, params, files[i], u32::MAX)?;
         }
@@ -179,8 +175,7 @@ pub(crate) fn scan_log(
     for (frame, _) in &frames {
         log_scan.eras.insert(frame.era, frame.era_start);
     }
-    log_scan.watermark =
-        superblock.watermark.max(superblock.hard_state.commit).max(superblock.hard_state.base.index);
+    log_scan.watermark = superblock.watermark.max(superblock.hard_state.commit).max(superblock.hard_state.base.index);
     log_scan.commit = superblock.hard_state.commit;
     for (frame, headers) in &frames {
         record_frame(&mut log_scan, params, frame, headers);
@@ -236,8 +231,7 @@ fn read_frames<M: BlockingDisk>(
     // The slot after the last current frame.
     let mut gap_start = 0;
     for slot in 0..params.header_slots {
-        if slot - gap_start >= max_gap && scan.bad_frames == 0 && reader.unreadable_pages == unreadable_pages
-        {
+        if slot - gap_start >= max_gap && scan.bad_frames == 0 && reader.unreadable_pages == unreadable_pages {
             return Ok(HeaderZone { scan, frames, end: slot });
         }
         let page = reader.read_pages(segment, params.segment_pages(), slot, 1);
@@ -250,8 +244,7 @@ fn read_frames<M: BlockingDisk>(
                 continue;
             }
             Err(FrameError::Version(found)) => {
-                let (supported, written_by, current_build) =
-                    (frame::VERSION, superblock.build, Build::current());
+                let (supported, written_by, current_build) = (frame::VERSION, superblock.build, Build::current());
                 return Err(OpenError::UnsupportedFormat {
                     file: segment,
                     offset,
@@ -267,12 +260,7 @@ fn read_frames<M: BlockingDisk>(
             return Err(OpenError::WrongCluster { file: segment, offset, found, expected });
         }
         if frame.node != superblock.node {
-            return Err(OpenError::WrongNode {
-                file: segment,
-                offset,
-                found: frame.node,
-                expected: superblock.node,
-            });
+            return Err(OpenError::WrongNode { file: segment, offset, found: frame.node, expected: superblock.node });
         }
         if frame.era > superblock.era || frame.generation > superblock.generation {
             return Err(OpenError::RolledBack { file: segment, offset });

@@ -171,15 +171,8 @@ pub fn write(
     let base = base(data_hash);
     let seal = self::encode_seal(&base);
     let (seal_length, seal_hash) = (seal.len() as u64, checksum::hash128(&seal));
-    let trailer = Trailer {
-        cluster,
-        index: base.index,
-        length,
-        seal_length,
-        data_hash,
-        seal_hash,
-        build: Build::current(),
-    };
+    let trailer =
+        Trailer { cluster, index: base.index, length, seal_length, data_hash, seal_hash, build: Build::current() };
     disk.write(file, trailer.seal_offset(), &seal)?;
     disk.write(file, trailer.offset(), &trailer.encode())?;
     verify_file(disk, cluster, file, |_| {})?;
@@ -215,18 +208,10 @@ fn read_trailer(
         Ok(None) => return Err(SnapshotFileError::Unsealed(file)),
         Err((found, written_by)) => {
             let (supported, current_build) = (VERSION, Build::current());
-            return Err(SnapshotFileError::UnsupportedVersion {
-                file,
-                found,
-                supported,
-                written_by,
-                current_build,
-            });
+            return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
         }
     };
-    if (trailer.cluster, Some(trailer.index), trailer.offset())
-        != (cluster, file.snapshot_index(), file_len - page)
-    {
+    if (trailer.cluster, Some(trailer.index), trailer.offset()) != (cluster, file.snapshot_index(), file_len - page) {
         return Err(damage_error("its trailer belongs to another file"));
     }
     let mut seal = BlockMut::zeroed(round_up_to_page(trailer.seal_length) as usize);

@@ -8,8 +8,8 @@
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{
-    Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership,
-    NodeId, PAGE, checksum,
+    Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, NodeId, PAGE,
+    checksum,
 };
 
 use crate::OpenError;
@@ -84,11 +84,7 @@ impl Superblock {
         let mut config = Vec::new();
         self.hard_state.config.encode(&mut config);
         let length = FIXED_BYTES + config.len();
-        assert!(
-            length <= COPY_BYTES,
-            "a configuration of {} bytes does not fit the superblock",
-            config.len()
-        );
+        assert!(length <= COPY_BYTES, "a configuration of {} bytes does not fit the superblock", config.len());
         let mut block = BlockMut::zeroed(COPY_BYTES);
         let out = block.bytes_mut();
         let hard_state = &self.hard_state;
@@ -201,8 +197,7 @@ impl Superblock {
     /// The `parent_hash` of the next generation. It is the same for both copies. It excludes the members' keys, because release
     /// 0.2.0 ignores them and must compute the same hash.
     pub fn hash(&self) -> u128 {
-        let hard_state =
-            HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
+        let hard_state = HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
         let block = Superblock { hard_state, ..self.clone() }.encode(0);
         checksum::hash128(&block[12..])
     }
@@ -298,10 +293,7 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     let intact_copies = || copies.iter().flatten();
     let damage_error = |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
     if planted::is(Bug::OldestSuperblock) {
-        return intact_copies()
-            .min_by_key(|copy| copy.generation)
-            .cloned()
-            .ok_or(damage_error("no copy is intact"));
+        return intact_copies().min_by_key(|copy| copy.generation).cloned().ok_or(damage_error("no copy is intact"));
     }
     let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
     let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
@@ -367,10 +359,9 @@ mod tests {
                     let [first, second] = next.target_copies();
                     // The stages: no write, the first copy torn, the first copy whole, the second copy torn.
                     let all_sectors = COPY_BYTES / 512;
-                    for (copy, sectors) in [
-                        (first, 0..[0, 3, all_sectors, all_sectors][stage]),
-                        (second, 0..[0, 0, 0, 1][stage]),
-                    ] {
+                    for (copy, sectors) in
+                        [(first, 0..[0, 3, all_sectors, all_sectors][stage]), (second, 0..[0, 0, 0, 1][stage])]
+                    {
                         let sectors = if sectors.end == 1 { 0..1 } else { sectors };
                         write_torn(&mut disk, &next.encode(copy), copy, sectors);
                     }
@@ -422,10 +413,7 @@ mod tests {
         };
         let newest = choose_newest(&read(&mut formatted_disk())).unwrap().target_copies();
         let other = [newest[0] ^ 2, newest[1] ^ 2];
-        assert!(matches!(
-            open_corrupted(&[newest[0], other[0], other[1]]),
-            Err(OpenError::SuperblockDamaged { .. })
-        ));
+        assert!(matches!(open_corrupted(&[newest[0], other[0], other[1]]), Err(OpenError::SuperblockDamaged { .. })));
         assert!(matches!(open_corrupted(&[0, 1, 2, 3]), Err(OpenError::SuperblockDamaged { .. })));
         assert!(open_corrupted(&[newest[0], other[0]]).is_ok());
     }

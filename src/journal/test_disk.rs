@@ -70,8 +70,7 @@ impl TestDisk {
             }
             DiskRequest::Read { file, offset, len } => {
                 let mut block = BlockMut::zeroed(len);
-                let result =
-                    BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
+                let result = BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
                 DiskEvent::Read { token, result }
             }
             DiskRequest::Create { file, len } => {
@@ -195,8 +194,7 @@ impl BlockingDisk for TestDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        let source =
-            self.files.get(&file).and_then(|bytes| bytes.get(offset as usize..offset as usize + buf.len()));
+        let source = self.files.get(&file).and_then(|bytes| bytes.get(offset as usize..offset as usize + buf.len()));
         let source = source.ok_or_else(|| TestDisk::fault("read", file, offset, "beyond the end"))?;
         buf.copy_from_slice(source);
         self.bytes_read += buf.len() as u64;
@@ -214,8 +212,7 @@ impl BlockingDisk for TestDisk {
                 *remaining -= 1;
                 if *remaining == 0 {
                     // The last write tears: only its odd sectors are written.
-                    for (index, sector) in
-                        block.padded().chunks(SECTOR).enumerate().filter(|(index, _)| index % 2 == 1)
+                    for (index, sector) in block.padded().chunks(SECTOR).enumerate().filter(|(index, _)| index % 2 == 1)
                     {
                         self.write_at(file, offset + (index * SECTOR) as u64, sector);
                     }

@@ -31,10 +31,7 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
             shared.wait_until(|| shared.leader.borrow().owner != 0).await;
             drop(shared.copy_lock.lock(shared).await);
         };
-        shared
-            .timeout(ms(5000), claimed)
-            .await
-            .ok_or("this node has not taken over the move yet; try again")?;
+        shared.timeout(ms(5000), claimed).await.ok_or("this node has not taken over the move yet; try again")?;
     }
     let phase = shared.move_state().phase;
     match (command, phase) {
@@ -52,8 +49,7 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
         (MoveCommand::Finish { detach: true }, Phase::Loading | Phase::Following) => detach(shared).await?,
         (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => {
             return Err(
-                "etcd still leads: switch first, or pass --detach to end the move with two separate clusters"
-                    .into(),
+                "etcd still leads: switch first, or pass --detach to end the move with two separate clusters".into()
             );
         }
         (MoveCommand::Compare { sample_interval }, _) if phase != Phase::None => {
@@ -61,10 +57,7 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
         }
         (_, Phase::None) => return Err("no move has been started; run `quorate move start`".into()),
         _ => {
-            return Err(format!(
-                "this step is not possible while this cluster is {}",
-                report::phase_name(phase)
-            ));
+            return Err(format!("this step is not possible while this cluster is {}", report::phase_name(phase)));
         }
     }
     Ok(None)
@@ -92,30 +85,21 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
         let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
         let minor = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
         if minor.is_none_or(|minor| minor < 5) {
-            problems.push(format!(
-                "{url} runs etcd {version}: upgrade it to 3.5 or later, or use `quorate import etcd`"
-            ));
+            problems
+                .push(format!("{url} runs etcd {version}: upgrade it to 3.5 or later, or use `quorate import etcd`"));
         } else if status.cluster_id != cluster_id {
             problems.push(format!("{url} belongs to another cluster; correct `move-servers`"));
         } else {
-            let hash = if compare_hashes {
-                verification::fetch_hash(shared, *member, revision).await.ok()
-            } else {
-                None
-            };
-            let hash_text =
-                hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
-            shared.mailbox.add_note(format!(
-                "{url}: member {id:x}, etcd {version}, {:.1} MB{hash_text}",
-                *db_size as f64 / 1e6
-            ));
+            let hash =
+                if compare_hashes { verification::fetch_hash(shared, *member, revision).await.ok() } else { None };
+            let hash_text = hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
+            shared
+                .mailbox
+                .add_note(format!("{url}: member {id:x}, etcd {version}, {:.1} MB{hash_text}", *db_size as f64 / 1e6));
             hashes.extend(hash);
         }
     }
-    if hashes
-        .iter()
-        .any(|hash| hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value)
-    {
+    if hashes.iter().any(|hash| hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value) {
         problems.push("etcd's members hold different data: repair that cluster first".into());
     }
     let member_list = shared.call(first_voter, "/etcdserverpb.Cluster/MemberList", &[]).await?;
@@ -127,9 +111,9 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
         }
     }
     if shared.auth_status(first_voter).await?.0 && !shared.move_state().is_sealed {
-        shared.mailbox.add_note(
-            "authentication is on: close etcd's client port to other clients before the switch".into(),
-        );
+        shared
+            .mailbox
+            .add_note("authentication is on: close etcd's client port to other clients before the switch".into());
     }
     fence::lift(shared, first_voter, 0).await?;
     problems.extend(report::alarms(shared));
@@ -158,12 +142,10 @@ async fn start(shared: &Shared, restart: bool) -> Result<()> {
 async fn finish(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::CloseRollback { reason: "the move is being finished".into() }).await?;
     let fence_number = shared.move_state().fences + 1;
-    shared.mailbox.add_note(
-        match async { fence::raise(shared, shared.best_member()?, fence_number).await }.await {
-            Ok(_) => "etcd is fenced by a CORRUPT alarm, and can be shut down".into(),
-            Err(error) => format!("etcd could not be fenced ({error}): make sure that it stays shut down"),
-        },
-    );
+    shared.mailbox.add_note(match async { fence::raise(shared, shared.best_member()?, fence_number).await }.await {
+        Ok(_) => "etcd is fenced by a CORRUPT alarm, and can be shut down".into(),
+        Err(error) => format!("etcd could not be fenced ({error}): make sure that it stays shut down"),
+    });
     shared.commit(&MoveOp::Finish).await.map(drop)
 }
 

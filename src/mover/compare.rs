@@ -44,8 +44,7 @@ impl Samples {
 pub async fn run(shared: &Shared) {
     let compare = async {
         loop {
-            let (queued_at, request, local) =
-                shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
+            let (queued_at, request, local) = shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
             let remote = read_from_source(shared, queued_at, &request, header_revision(&local)).await;
             let samples = &mut *shared.samples.borrow_mut();
             samples.bytes -= request.len() + local.len();
@@ -74,19 +73,10 @@ pub async fn run(shared: &Shared) {
 }
 
 /// Returns etcd's response to `request`. Reads at `revision`, unless the request specifies its own revision.
-async fn read_from_source(
-    shared: &Shared,
-    queued_at: Nanos,
-    request: &[u8],
-    revision: u64,
-) -> Option<Vec<u8>> {
+async fn read_from_source(shared: &Shared, queued_at: Nanos, request: &[u8], revision: u64) -> Option<Vec<u8>> {
     let mut request = request.to_vec();
     // Field 4 is the revision. In protobuf, the last occurrence of a field wins.
-    if fields(&request)
-        .filter(|(field, _)| *field == 4)
-        .last()
-        .is_none_or(|(_, value)| value.number() as i64 <= 0)
-    {
+    if fields(&request).filter(|(field, _)| *field == 4).last().is_none_or(|(_, value)| value.number() as i64 <= 0) {
         put_number(&mut request, 4, revision);
     }
     put_number(&mut request, 7, 1); // A serializable read is enough, because the revision is fixed.
@@ -111,11 +101,7 @@ fn find_mismatch(request: &[u8], local: &[u8], remote: &[u8]) -> Option<Value> {
     if local_kvs == remote_kvs && totals(local) == totals(remote) {
         return None;
     }
-    let index = local_kvs
-        .iter()
-        .zip(&remote_kvs)
-        .take_while(|(local_kvs, remote_kvs)| local_kvs == remote_kvs)
-        .count();
+    let index = local_kvs.iter().zip(&remote_kvs).take_while(|(local_kvs, remote_kvs)| local_kvs == remote_kvs).count();
     let describe = |response, records: &[quorate_realms::kv::ops::Record<'_>]| {
         let record = records.get(index).map(|record| {
             json!({
@@ -161,17 +147,10 @@ mod tests {
     #[test]
     fn a_mismatch_shows_the_key_both_responses_and_both_revisions() {
         let (request, local) = (build_message(|out| put_bytes(out, 1, b"a")), response(7, &["same", "new"]));
-        assert_eq!(
-            find_mismatch(&request, &local, &response(9, &["same", "new"])),
-            None,
-            "etcd may be further"
-        );
+        assert_eq!(find_mismatch(&request, &local, &response(9, &["same", "new"])), None, "etcd may be further");
         let mismatch = find_mismatch(&request, &local, &response(9, &["same", "old"])).unwrap();
-        let side =
-            |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
+        let side = |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
         assert_eq!([side("quorate"), side("etcd")], [(Some(7), Some("new")), (Some(9), Some("old"))]);
-        assert!(
-            find_mismatch(&request, &local, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null()
-        );
+        assert!(find_mismatch(&request, &local, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null());
     }
 }

@@ -37,11 +37,7 @@ impl Endpoint {
 
 impl Config {
     /// Validates the configuration keys `move-from` and `move-servers`. `has_tls` is true if `move-tls-ca` is set.
-    pub fn new(
-        source_kind: Option<&str>,
-        servers: &[String],
-        has_tls: bool,
-    ) -> Result<Option<Config>, ConfigError> {
+    pub fn new(source_kind: Option<&str>, servers: &[String], has_tls: bool) -> Result<Option<Config>, ConfigError> {
         match (source_kind, servers) {
             (None, []) => return Ok(None),
             (Some("etcd"), []) => {

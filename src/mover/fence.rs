@@ -56,14 +56,10 @@ pub async fn lift(shared: &Shared, member: usize, last_finished: u64) -> Result<
     let (response, mut foreign_alarms) = (call_alarm(shared, member, GET, 0).await?, Vec::new());
     for [id, kind] in repeated_field(&response, 2).map(|alarm| [1, 2].map(|field| number_in(alarm, field))) {
         match id.checked_sub(FENCE_ID_BASE).filter(|_| kind == alarm::CORRUPT) {
-            Some(number) if number <= last_finished => {
-                drop(call_alarm(shared, member, DEACTIVATE, id).await?)
-            }
+            Some(number) if number <= last_finished => drop(call_alarm(shared, member, DEACTIVATE, id).await?),
             Some(number) if number <= shared.move_state().fences => {}
-            _ => foreign_alarms.push(format!(
-                "{} of member {id:x}",
-                if kind == alarm::CORRUPT { "CORRUPT" } else { "NOSPACE" }
-            )),
+            _ => foreign_alarms
+                .push(format!("{} of member {id:x}", if kind == alarm::CORRUPT { "CORRUPT" } else { "NOSPACE" })),
         }
     }
     shared.leader.borrow_mut().foreign_alarms = foreign_alarms;
@@ -85,8 +81,7 @@ async fn call_auth(
             put_message(out, 3, |out| put_number(out, 1, 1)); // Sets the user option for no password.
         }
     });
-    let response =
-        shared.call_many(member, &format!("/etcdserverpb.Auth/{method}"), &[&request], ms(5000)).await;
+    let response = shared.call_many(member, &format!("/etcdserverpb.Auth/{method}"), &[&request], ms(5000)).await;
     response.map(|_| Vec::new()).or_else(|failure| failure.ignore(ignored_error))?;
     Ok(())
 }

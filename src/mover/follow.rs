@@ -57,10 +57,8 @@ pub async fn run(shared: &Shared) {
         Ok(())
     });
     let alarms = shared.run_periodically("lifting the fence", ms(1000), async || {
-        let last_finished = shared
-            .move_state()
-            .fences
-            .saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
+        let last_finished =
+            shared.move_state().fences.saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
         fence::lift(shared, shared.best_member()?, last_finished).await
     });
     let seal = shared.run_periodically("removing the seal", ms(1000), async || {
@@ -81,8 +79,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
     shared.leader.borrow_mut().resume_revision = revision + u64::from(position.1 > 0);
     let (call, applied_changes) = (shared.watch(member, (&[0], &[0]), revision + 1), position.1);
     // `next` is the expected position of the next event: its revision and its index within that revision.
-    let (mut batch, mut next_position, mut complete_revision) =
-        (ChangeBatcher::default(), (revision + 1, 0), revision);
+    let (mut batch, mut next_position, mut complete_revision) = (ChangeBatcher::default(), (revision + 1, 0), revision);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
         let position = std::mem::replace(&mut position, (complete_revision, partial_changes));
         move |changes| MoveOp::Follow { after: position, changes, complete_revision }
@@ -93,8 +90,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             std::future::pending().await
         };
         let response =
-            or(async { Ok::<_, String>(shared.wait_for(|| call.next_message()).await?) }, proposal_failure)
-                .await?;
+            or(async { Ok::<_, String>(shared.wait_for(|| call.next_message()).await?) }, proposal_failure).await?;
         let response = response.ok_or_else(|| format!("{} has ended the watch", call.url))?;
         if number_in(&response, COMPACTED) != 0 {
             tracing::warn!(
@@ -123,10 +119,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
                 next_position.0 = record.mod_revision;
             }
             if record.mod_revision != next_position.0 {
-                return Err(format!(
-                    "{} sent revision {} after {complete_revision}",
-                    call.url, record.mod_revision
-                ));
+                return Err(format!("{} sent revision {} after {complete_revision}", call.url, record.mod_revision));
             }
             let change = KeyChange::new((record.mod_revision, next_position.1), record);
             // The watch restarts at the beginning of a revision, so skip the changes that the copy already has.
@@ -154,9 +147,7 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
         loop {
             let (old_position, start) = (position(), shared.now());
             shared.sleep(STALL_MAX).await;
-            if position() == old_position
-                && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start)
-            {
+            if position() == old_position && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start) {
                 return Err("the watch has brought no changes, although etcd is ahead".to_owned());
             }
         }
@@ -174,9 +165,8 @@ async fn measure_lag(shared: &Shared) -> Result<()> {
     let revision = async { Ok::<_, String>(shared.source_revision(shared.best_member()?).await?) }.await;
     let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
     if revision < local_revision {
-        let failure = Some(format!(
-            "etcd is at revision {revision}, behind its copy: it has lost data or was restored"
-        ));
+        let failure =
+            Some(format!("etcd is at revision {revision}, behind its copy: it has lost data or was restored"));
         shared.commit(&MoveOp::Verified { revision: local_revision, failure }).await?;
     }
     shared.record_lag(|| shared.view().revision >= revision).await;

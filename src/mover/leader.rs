@@ -50,9 +50,7 @@ pub async fn run(shared: &Shared) {
 /// Claims the move and runs its tasks. Returns when the claim is lost.
 async fn run_as_leader(shared: &Shared) -> Result<()> {
     let phases = async {
-        shared
-            .wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0)
-            .await;
+        shared.wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0).await;
         if shared.leader.borrow().owner == 0 {
             claim(shared).await?;
         }
@@ -62,12 +60,8 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
         };
         let renewals = shared.run_periodically("renewing etcd's leases", ms(20), async || {
             // The scan for due leases takes linear time, so scan less often if there are many leases.
-            let lease_count = shared
-                .leader
-                .borrow()
-                .lease_renewals
-                .as_ref()
-                .map_or(0, |lease_count| lease_count.len() as u64);
+            let lease_count =
+                shared.leader.borrow().lease_renewals.as_ref().map_or(0, |lease_count| lease_count.len() as u64);
             shared.sleep(Nanos(lease_count * 500)).await;
             leases::renew_due(shared).await
         });
@@ -128,9 +122,7 @@ async fn run_mode(shared: &Shared, mode: Mode) {
                 .run_periodically("loading", ms(0), async || {
                     let result = load::run(shared).await;
                     // Back off after a failure, because a snapshot is expensive.
-                    shared
-                        .sleep(ms(if result.is_err() && shared.best_member().is_ok() { 2000 } else { 0 }))
-                        .await;
+                    shared.sleep(ms(if result.is_err() && shared.best_member().is_ok() { 2000 } else { 0 })).await;
                     result
                 })
                 .await;

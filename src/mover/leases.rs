@@ -50,8 +50,7 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
         }
     };
     let mut etcd_leases = list(shared, member).await?;
-    let mut changes: Vec<(u64, u64)> =
-        local_leases.difference(&etcd_leases).map(|lease| (*lease, 0)).collect();
+    let mut changes: Vec<(u64, u64)> = local_leases.difference(&etcd_leases).map(|lease| (*lease, 0)).collect();
     for chunk in etcd_leases.difference(&local_leases).copied().collect::<Vec<_>>().chunks(CALLS_MAX) {
         let fetch_ttl = async |lease: &u64| shared.call(member, TIME_TO_LIVE, &lease_request(*lease)).await;
         for (lease, response) in chunk.iter().zip(join_all(chunk.iter().map(fetch_ttl)).await) {
@@ -73,8 +72,7 @@ pub async fn create_missing(shared: &Shared) -> Result<()> {
         let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.
     }
     let view = shared.read_view().await?;
-    let attached =
-        std::iter::successors(view.next_attached_lease(0), |lease| view.next_attached_lease(*lease));
+    let attached = std::iter::successors(view.next_attached_lease(0), |lease| view.next_attached_lease(*lease));
     let missing = attached.filter(|lease| !view.has_lease(*lease)).map(|lease| (lease, ENDED_TTL_S));
     commit(shared, &missing.collect::<Vec<_>>()).await
 }
@@ -83,8 +81,7 @@ pub async fn create_missing(shared: &Shared) -> Result<()> {
 pub fn keep_alive(shared: &Shared, leases: &BTreeSet<u64>) {
     let renewals = &mut shared.leader.borrow_mut().lease_renewals;
     let previous = renewals.take().unwrap_or_default();
-    *renewals =
-        Some(leases.iter().map(|lease| (*lease, previous.get(lease).copied().unwrap_or_default())).collect());
+    *renewals = Some(leases.iter().map(|lease| (*lease, previous.get(lease).copied().unwrap_or_default())).collect());
 }
 
 /// Waits until every lease in `LeaderState::lease_renewals` has been renewed once.
@@ -114,11 +111,7 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
         if let Some(due) =
             shared.leader.borrow_mut().lease_renewals.as_mut().and_then(|renewals| renewals.get_mut(lease))
         {
-            *due = if *ttl_s == 0 {
-                Nanos::MAX
-            } else {
-                now.plus(Nanos(ttl_s.saturating_mul(1_000_000_000) / 4))
-            };
+            *due = if *ttl_s == 0 { Nanos::MAX } else { now.plus(Nanos(ttl_s.saturating_mul(1_000_000_000) / 4)) };
         }
     }
     renewed.1
@@ -130,19 +123,13 @@ pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64,
     let renew_chunk = async |chunk: &[u64]| {
         let requests: Vec<Vec<u8>> = chunk.iter().copied().map(lease_request).collect();
         shared
-            .call_many(
-                member,
-                KEEP_ALIVE,
-                &requests.iter().map(Vec::as_slice).collect::<Vec<_>>(),
-                CALL_TIMEOUT,
-            )
+            .call_many(member, KEEP_ALIVE, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>(), CALL_TIMEOUT)
             .await
     };
     let (mut renewed, mut result) = (Vec::new(), Ok(()));
     for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {
         for responses in join_all(round.chunks(round.len().div_ceil(STREAMS_MAX)).map(renew_chunk)).await {
-            let ttl =
-                |response: &Vec<u8>| (number_in(response, 2), (number_in(response, 3) as i64).max(0) as u64);
+            let ttl = |response: &Vec<u8>| (number_in(response, 2), (number_in(response, 3) as i64).max(0) as u64);
             match responses {
                 Ok(responses) => renewed.extend(responses.iter().map(ttl)),
                 Err(failure) => result = result.and(Err(failure.into())),
@@ -156,37 +143,17 @@ pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64,
 }
 
 /// Grants each of `leases` on etcd, unless etcd already has it.
-pub async fn grant(
-    shared: &Shared,
-    member: usize,
-    view: &ReadView,
-    leases: impl Iterator<Item = u64>,
-) -> Result<()> {
+pub async fn grant(shared: &Shared, member: usize, view: &ReadView, leases: impl Iterator<Item = u64>) -> Result<()> {
     let is_missing = |lease: &u64| {
         *lease != 0
-            && shared
-                .leader
-                .borrow()
-                .lease_renewals
-                .as_ref()
-                .is_none_or(|renewals| !renewals.contains_key(lease))
+            && shared.leader.borrow().lease_renewals.as_ref().is_none_or(|renewals| !renewals.contains_key(lease))
     };
     let missing: BTreeSet<u64> = leases.filter(is_missing).collect();
     let grant = async |lease: &u64| {
-        let (path, request) = encode_request(&Op::Grant(Grant {
-            lease: *lease,
-            ttl_s: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S),
-        }));
-        shared
-            .call(member, path, &request)
-            .await
-            .or_else(|failure| failure.ignore("lease already exists"))?;
-        shared
-            .leader
-            .borrow_mut()
-            .lease_renewals
-            .get_or_insert_default()
-            .insert(*lease, shared.now().plus(ms(500)));
+        let (path, request) =
+            encode_request(&Op::Grant(Grant { lease: *lease, ttl_s: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S) }));
+        shared.call(member, path, &request).await.or_else(|failure| failure.ignore("lease already exists"))?;
+        shared.leader.borrow_mut().lease_renewals.get_or_insert_default().insert(*lease, shared.now().plus(ms(500)));
         Ok::<_, String>(())
     };
     for chunk in Vec::from_iter(missing).chunks(CALLS_MAX) {
@@ -216,11 +183,6 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         join_all(chunk.iter().map(revoke)).await.into_iter().collect::<Result<()>>()?;
     }
     // A lease without keys may have expired on etcd during a disconnect. Forget it, so that it is granted again.
-    shared
-        .leader
-        .borrow_mut()
-        .lease_renewals
-        .get_or_insert_default()
-        .retain(|_, renew_at| *renew_at != Nanos::MAX);
+    shared.leader.borrow_mut().lease_renewals.get_or_insert_default().retain(|_, renew_at| *renew_at != Nanos::MAX);
     grant(shared, member, view, view.leases().map(|(lease, _)| lease)).await
 }

@@ -71,19 +71,12 @@ pub struct Mover {
 }
 
 impl Mover {
-    pub fn new(
-        config: Config,
-        services: Services,
-        channels: Arc<MoverChannels>,
-        mailbox: Arc<Mailbox>,
-    ) -> Mover {
+    pub fn new(config: Config, services: Services, channels: Arc<MoverChannels>, mailbox: Arc<Mailbox>) -> Mover {
         let shared = Rc::new(Shared::new(config, services, channels, mailbox));
         let task_shared = shared.clone();
         let main_task = Box::pin(async move {
-            let node_tasks = or(
-                relay::run_read_barrier(&task_shared),
-                or(task_shared.poll_members(), compare::run(&task_shared)),
-            );
+            let node_tasks =
+                or(relay::run_read_barrier(&task_shared), or(task_shared.poll_members(), compare::run(&task_shared)));
             or(node_tasks, or(leader::run(&task_shared), report::publish(&task_shared))).await;
         });
         Mover { shared, main_task, relays: Vec::new(), queued_relays: VecDeque::new() }
@@ -117,9 +110,7 @@ impl Mover {
                         shared.channels.send_to_edge(edge_index, ToEdge::RelayResult { request_id, result });
                     }));
                 }
-                ToMover::Sample { request, response } => {
-                    self.shared.samples.borrow_mut().add(now, request, response)
-                }
+                ToMover::Sample { request, response } => self.shared.samples.borrow_mut().add(now, request, response),
                 response => self.shared.on_response(response),
             }
         }

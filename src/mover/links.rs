@@ -111,11 +111,7 @@ impl Link {
         }
         let (_, stream) = sizes.max()?;
         grpc.cancel(&mut self.out, stream);
-        Some(GrpcEvent::Ended(
-            stream,
-            RESOURCE_EXHAUSTED,
-            "the response exceeds the memory for relays".into(),
-        ))
+        Some(GrpcEvent::Ended(stream, RESOURCE_EXHAUSTED, "the response exceeds the memory for relays".into()))
     }
 }
 
@@ -129,15 +125,8 @@ impl Links {
         self.last_id += 1;
         let mut grpc = is_grpc.then(GrpcClient::default);
         let out = grpc.as_mut().map(GrpcClient::connect).unwrap_or_default();
-        let link = Link {
-            server,
-            grpc,
-            is_ready: false,
-            is_shared,
-            last_received_at: now,
-            out,
-            calls: BTreeMap::new(),
-        };
+        let link =
+            Link { server, grpc, is_ready: false, is_shared, last_received_at: now, out, calls: BTreeMap::new() };
         self.by_id.insert(self.last_id, link);
         self.requests.push(IoRequest::Dial { link: self.last_id, server, is_grpc });
         self.last_id
@@ -191,8 +180,7 @@ impl Links {
     pub fn http_get(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, path: &str) -> Call {
         let inner = &mut *links.borrow_mut();
         let id = inner.dial(now, server, false, false);
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", inner.servers[server].1);
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", inner.servers[server].1);
         inner.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
         inner.register_call(links, id, 0)
     }
@@ -256,8 +244,7 @@ impl Links {
     }
 
     pub fn wants_input(&self, id: LinkId) -> bool {
-        let has_capacity =
-            |link: &Link| link.calls.values().all(|input| input.borrow().bytes < UNREAD_BYTES_MAX);
+        let has_capacity = |link: &Link| link.calls.values().all(|input| input.borrow().bytes < UNREAD_BYTES_MAX);
         self.by_id.get(&id).is_some_and(|link| link.is_shared || has_capacity(link))
     }
 
@@ -322,20 +309,13 @@ mod tests {
     #[test]
     fn a_huge_response_to_a_write_fails_only_its_own_call() {
         let servers = vec![("old".into(), "old".into(), None)];
-        let links = Rc::new(RefCell::new(Links {
-            servers,
-            by_id: BTreeMap::new(),
-            last_id: 0,
-            requests: Vec::new(),
-        }));
-        let request =
-            CallSpec { path: "/etcdserverpb.KV/Txn", messages: &[b""], token: b"", timeout: Some(ms(1)) };
+        let links = Rc::new(RefCell::new(Links { servers, by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }));
+        let request = CallSpec { path: "/etcdserverpb.KV/Txn", messages: &[b""], token: b"", timeout: Some(ms(1)) };
         let [huge, other] = [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
         let mut data = Vec::new();
         put_frame_header(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge.stream);
         data.extend([0x7f; frame::SIZE_MAX]);
-        (0..=RESULTS_MAX / frame::SIZE_MAX)
-            .for_each(|_| links.borrow_mut().on_bytes(Nanos(0), huge.link, &data));
+        (0..=RESULTS_MAX / frame::SIZE_MAX).for_each(|_| links.borrow_mut().on_bytes(Nanos(0), huge.link, &data));
         assert!(matches!((huge.take_result(), other.take_result()), (Some(Err(_)), None)));
     }
 }

@@ -34,8 +34,7 @@ impl<'a> ChangeBatcher<'a> {
     /// Whether the collected changes must be proposed before `key_change` is added. Fails if the change is too large for any
     /// command.
     pub fn is_full_for(&self, key_change: &KeyChange<'_>) -> Result<bool> {
-        let (key, bytes) =
-            (key_change.record.key, key_change.record.key.len() + key_change.record.value.len());
+        let (key, bytes) = (key_change.record.key, key_change.record.key.len() + key_change.record.value.len());
         if key.len() > KEY_MAX || bytes > CHANGE_BYTES_MAX {
             return Err(format!(
                 "revision {} has a key of {} bytes with a value of {}. The limits are {KEY_MAX} and \
@@ -58,11 +57,7 @@ impl<'a> ChangeBatcher<'a> {
     }
 
     /// Builds a command from the collected changes and proposes it. Waits if too many commands are in flight.
-    pub async fn propose(
-        &mut self,
-        shared: &'a Shared,
-        make_command: impl FnOnce(Vec<u8>) -> MoveOp,
-    ) -> Result<()> {
+    pub async fn propose(&mut self, shared: &'a Shared, make_command: impl FnOnce(Vec<u8>) -> MoveOp) -> Result<()> {
         self.count = 0;
         self.pending.push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
         self.wait_for_pending(PENDING_MAX - 1).await
@@ -121,10 +116,8 @@ pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
 }
 
 async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) -> Result<()> {
-    let command = MoveOp::SetAuth {
-        users: snapshot::read_users(database).map_err(read_error)?,
-        secret: shared.random_bytes(),
-    };
+    let command =
+        MoveOp::SetAuth { users: snapshot::read_users(database).map_err(read_error)?, secret: shared.random_bytes() };
     if command.encode(0).len() > CHANGE_BYTES_MAX {
         return Err(format!(
             "etcd's users and roles take more than {CHANGE_BYTES_MAX} bytes; use `quorate import etcd`"

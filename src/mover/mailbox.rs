@@ -36,22 +36,18 @@ pub enum MoveCommand {
 impl MoveCommand {
     /// The default limit on the write pause. It leaves time to abort a rollback within one second.
     pub const PAUSE_MAX: Nanos = crate::shared::ms(900);
-    pub const SWITCH: MoveCommand = MoveCommand::Switch {
-        leave_clients: false,
-        is_port_closed: false,
-        pause_max: MoveCommand::PAUSE_MAX,
-    };
+    pub const SWITCH: MoveCommand =
+        MoveCommand::Switch { leave_clients: false, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
 
     /// Parses the name and the query of an admin request.
     pub fn parse(name: &str, query: &str) -> Result<MoveCommand, String> {
         let has_flag = |word| query.split('&').any(|param| param == word);
-        let pause_max =
-            match query.split('&').find_map(|param| param.strip_prefix("max-pause-ms=")).map(str::parse) {
-                None => MoveCommand::PAUSE_MAX,
-                Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
-                Some(_) => return Err("max-pause-ms: a number from 1 to 4000".into()),
-            };
+        let pause_max = match query.split('&').find_map(|param| param.strip_prefix("max-pause-ms=")).map(str::parse) {
+            None => MoveCommand::PAUSE_MAX,
+            Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
+            Some(_) => return Err("max-pause-ms: a number from 1 to 4000".into()),
+        };
         Ok(match name {
             "check" => MoveCommand::Check,
             "start" => MoveCommand::Start { restart: has_flag("again") },
@@ -65,9 +61,7 @@ impl MoveCommand {
             "finish" => MoveCommand::Finish { detach: has_flag("detach") },
             "compare" => {
                 let sample_interval = query.strip_prefix("one-in=").and_then(|number| number.parse().ok());
-                MoveCommand::Compare {
-                    sample_interval: sample_interval.ok_or("one-in: a number, or 0 to stop")?,
-                }
+                MoveCommand::Compare { sample_interval: sample_interval.ok_or("one-in: a number, or 0 to stop")? }
             }
             _ => return Err("the steps are check, start, rehearse, switch, back, finish and compare".into()),
         })

@@ -93,11 +93,7 @@ impl Relay<'_> {
             let is_following = || shared.view().move_state.phase == Phase::Following;
             let member = shared
                 .wait_for(|| {
-                    self.abort_result().map(Err).or(shared
-                        .best_member()
-                        .ok()
-                        .filter(|_| is_following())
-                        .map(Ok))
+                    self.abort_result().map(Err).or(shared.best_member().ok().filter(|_| is_following()).map(Ok))
                 })
                 .await?;
             let switches = shared.view().move_state.switches;
@@ -140,9 +136,7 @@ impl Relay<'_> {
             let view = shared.view();
             match view.move_state.switches.wrapping_sub(switches) {
                 0 if planted::is(Bug::AckBeforeCopy) => Some(true),
-                0 => (view.move_state.is_following()
-                    && view.revision >= revision
-                    && view.compacted >= compacted)
+                0 => (view.move_state.is_following() && view.revision >= revision && view.compacted >= compacted)
                     .then_some(true),
                 switch_count => Some(switch_count == 1 && revision <= view.move_state.switch_revision),
             }
@@ -154,27 +148,21 @@ impl Relay<'_> {
     }
 
     async fn renew(&self) -> Result<RelayResult, RelayResult> {
-        let words: Vec<u64> =
-            self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
+        let words: Vec<u64> = self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let renewals = words.as_chunks::<2>().0;
         let permitted = renewals.iter().filter(|[_, verdict]| *verdict != ops::DENIED);
         let requests: Vec<Vec<u8>> =
             permitted.map(|[lease, _]| build_message(|out| put_number(out, 1, *lease))).collect();
         let responses = match requests.is_empty() {
             true => Vec::new(),
-            false => {
-                self.send(KEEP_ALIVE, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>())
-                    .await?
-                    .responses
-            }
+            false => self.send(KEEP_ALIVE, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>()).await?.responses,
         };
         if responses.len() != requests.len() {
             return Err(RelayResult::Unknown);
         }
         let mut ttls = responses.iter().map(|response| (number_in(response, 3) as i64).max(0) as u64);
-        let results = renewals
-            .iter()
-            .map(|[_, verdict]| if *verdict == ops::DENIED { Some(*verdict) } else { ttls.next() });
+        let results =
+            renewals.iter().map(|[_, verdict]| if *verdict == ops::DENIED { Some(*verdict) } else { ttls.next() });
         Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.view().revision, |out| {
             put_u64s(out, results.flatten())
         })))
@@ -215,9 +203,7 @@ impl Relay<'_> {
                 ready_revision
             })
             .await;
-        shared
-            .wait_until(|| shared.view().move_state.is_following() && shared.view().revision >= revision)
-            .await;
+        shared.wait_until(|| shared.view().move_state.is_following() && shared.view().revision >= revision).await;
         RelayResult::CaughtUp
     }
 }
@@ -233,10 +219,7 @@ pub async fn run_read_barrier(shared: &Shared) {
     loop {
         let member = shared
             .wait_for(|| {
-                shared
-                    .best_member()
-                    .ok()
-                    .filter(|_| std::mem::take(&mut shared.barrier.borrow_mut().is_requested))
+                shared.best_member().ok().filter(|_| std::mem::take(&mut shared.barrier.borrow_mut().is_requested))
             })
             .await;
         let round = shared.barrier.borrow().last_started + 1;

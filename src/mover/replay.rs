@@ -66,8 +66,8 @@ impl ReplayRequest {
     /// revision first and nests the earlier ones in its else branch, so its copies may arrive in any order. `replicated_revision`
     /// is the last revision that etcd has confirmed.
     pub fn try_join(&mut self, next: &ReplayRequest, replicated_revision: u64) -> bool {
-        let fits = self.revisions.clone().count() < JOINED_MAX
-            && self.request.len() + next.request.len() <= JOINED_BYTES_MAX;
+        let fits =
+            self.revisions.clone().count() < JOINED_MAX && self.request.len() + next.request.len() <= JOINED_BYTES_MAX;
         let can_join = fits
             && self.is_small
             && next.is_small
@@ -87,8 +87,7 @@ impl RevisionChanges {
             change.previous.map_or((0, 0, 0), |old| (old.mod_revision, old.create_revision, old.lease));
         let (key, lease) = (change.record.key.to_vec(), if change.is_deletion { lease } else { 0 });
         if self.steps.is_empty() {
-            (self.number, self.first_key, self.revoked_lease) =
-                (change.revision.0, (key.clone(), mod_revision), lease);
+            (self.number, self.first_key, self.revoked_lease) = (change.revision.0, (key.clone(), mod_revision), lease);
         } else if self.revoked_lease != lease {
             self.revoked_lease = 0;
         }
@@ -96,12 +95,7 @@ impl RevisionChanges {
             (create_revision, self.has_duplicate_key || mod_revision == self.number);
         self.steps.push(match change.is_deletion {
             true => Step::Delete(Delete { key, ..Delete::default() }),
-            false => Step::Put(Put {
-                key,
-                value: change.record.value.to_vec(),
-                lease: change.record.lease,
-                flags: 0,
-            }),
+            false => Step::Put(Put { key, value: change.record.value.to_vec(), lease: change.record.lease, flags: 0 }),
         });
     }
 
@@ -135,8 +129,7 @@ impl RevisionChanges {
             op: CompareOp::Equal,
             target: Target::Mod(mod_revision),
         };
-        let mut nodes =
-            vec![Node { compares: guards.into_iter().flatten().map(compare).collect(), ..Node::default() }];
+        let mut nodes = vec![Node { compares: guards.into_iter().flatten().map(compare).collect(), ..Node::default() }];
         for step in &steps {
             match step {
                 Step::Put(put) => order_guards.last_put = Some((put.key.clone(), number)),
@@ -181,15 +174,11 @@ fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step
 
 /// Replaces runs of ascending deletions with range deletions, where the range held no other key at `previous_revision`.
 fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) -> Vec<Step> {
-    let mut puts: Vec<&[u8]> = steps
-        .iter()
-        .filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None })
-        .collect();
+    let mut puts: Vec<&[u8]> =
+        steps.iter().filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None }).collect();
     puts.sort_unstable();
-    let deleted_key =
-        |step: &Step| if let Step::Delete(delete) = step { Some(delete.key.clone()) } else { None };
-    let is_ascending =
-        |a: &Step, b: &Step| matches!((a, b), (Step::Delete(a), Step::Delete(b)) if a.key < b.key);
+    let deleted_key = |step: &Step| if let Step::Delete(delete) = step { Some(delete.key.clone()) } else { None };
+    let is_ascending = |a: &Step, b: &Step| matches!((a, b), (Step::Delete(a), Step::Delete(b)) if a.key < b.key);
     // A stack of the runs still to be examined. A run that does not form one range is split in half.
     let mut runs: Vec<&[Step]> = steps.chunk_by(is_ascending).rev().collect();
     let mut merged = Vec::new();

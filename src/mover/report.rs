@@ -59,9 +59,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     match &state.verification {
         None => add(true, "there is no proof yet that both systems hold the same"),
         Some(verification) => match &verification.failure {
-            Some(reason) => {
-                add(false, &format!("the proof has failed: {reason}. Run `quorate move start --again`"))
-            }
+            Some(reason) => add(false, &format!("the proof has failed: {reason}. Run `quorate move start --again`")),
             None if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
                 add(true, "the last proof is too old")
             }
@@ -99,8 +97,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
             "etcd's users could write there after the switch: close its client port to them, and pass --port-closed",
         );
     }
-    for (server, member) in
-        shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !leave_clients)
+    for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !leave_clients)
     {
         match member.client_counts {
             Some((0, _)) => {}
@@ -118,10 +115,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
             }
             None => add(
                 false,
-                &format!(
-                    "{} shows no metrics, so its clients are unknown: pass --leave-clients",
-                    server.url()
-                ),
+                &format!("{} shows no metrics, so its clients are unknown: pass --leave-clients", server.url()),
             ),
         }
     }
@@ -148,8 +142,7 @@ pub async fn publish(shared: &Shared) {
 
 pub fn publish_now(shared: &Shared) {
     let (state, view) = (shared.move_state(), shared.view());
-    let mismatches =
-        view.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
+    let mismatches = view.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
     let seal = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
     shared.mailbox.publish(
         view.leader_epoch.is_some(),
@@ -160,32 +153,27 @@ pub fn publish_now(shared: &Shared) {
 
 fn members(shared: &Shared) -> Vec<Value> {
     let members = shared.members.borrow();
-    let entries =
-        shared.config.servers.iter().zip(members.iter()).map(|(server, member)| match &member.status {
-            Ok(status)
-                if shared.move_state().cluster_id != 0
-                    && status.cluster_id != shared.move_state().cluster_id =>
-            {
-                json!({ "url": server.url(), "error": "it belongs to another cluster" })
-            }
-            Ok(status) => json!({
-                "url": server.url(),
-                "id": format!("{:x}", status.id),
-                "version": status.version,
-                "leads": status.leader == status.id,
-                "bytes": status.db_size,
-                "revision": status.revision,
-                "watches": member.client_counts.map(|clients| clients.0),
-                "keep_alives": member.client_counts.map(|clients| clients.1),
-            }),
-            Err(reason) => json!({ "url": server.url(), "error": reason }),
-        });
+    let entries = shared.config.servers.iter().zip(members.iter()).map(|(server, member)| match &member.status {
+        Ok(status) if shared.move_state().cluster_id != 0 && status.cluster_id != shared.move_state().cluster_id => {
+            json!({ "url": server.url(), "error": "it belongs to another cluster" })
+        }
+        Ok(status) => json!({
+            "url": server.url(),
+            "id": format!("{:x}", status.id),
+            "version": status.version,
+            "leads": status.leader == status.id,
+            "bytes": status.db_size,
+            "revision": status.revision,
+            "watches": member.client_counts.map(|clients| clients.0),
+            "keep_alives": member.client_counts.map(|clients| clients.1),
+        }),
+        Err(reason) => json!({ "url": server.url(), "error": reason }),
+    });
     entries.collect()
 }
 
 fn report(shared: &Shared) -> Value {
-    let (state, view, leader, lag) =
-        (shared.move_state(), shared.view(), shared.leader.borrow(), lag(shared));
+    let (state, view, leader, lag) = (shared.move_state(), shared.view(), shared.leader.borrow(), lag(shared));
     let (primary, next_step, command) = match state.phase {
         Phase::None => ("quorate", Some("start"), None),
         Phase::Loading => ("old", None, None),
@@ -193,17 +181,12 @@ fn report(shared: &Shared) -> Value {
         Phase::Fencing | Phase::Returning => ("nobody", None, None),
         Phase::Leading => ("quorate", Some("finish"), Some(MoveCommand::BACK)),
     };
-    let reasons: Vec<String> = command
-        .into_iter()
-        .flat_map(|command| find_blockers(shared, command))
-        .map(|blocker| blocker.text)
-        .collect();
+    let reasons: Vec<String> =
+        command.into_iter().flat_map(|command| find_blockers(shared, command)).map(|blocker| blocker.text).collect();
     let (blockers, back_blockers) =
         if command == Some(MoveCommand::BACK) { (Vec::new(), reasons) } else { (reasons, Vec::new()) };
-    let age_ms = state
-        .verification
-        .as_ref()
-        .map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
+    let age_ms =
+        state.verification.as_ref().map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
     let has_failed = state.close_reason.is_some()
         || state.verification.as_ref().is_some_and(|verification| verification.failure.is_some());
     let is_healthy = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
@@ -216,8 +199,7 @@ fn report(shared: &Shared) -> Value {
         true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(view.revision)),
         false => leader.replicated_revision.map(|replicated| view.revision.saturating_sub(replicated)),
     };
-    let errors: Vec<String> =
-        leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
+    let errors: Vec<String> = leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
     let (step, bytes, total) = leader.load_progress;
     let has_switched = matches!(state.phase, Phase::Leading | Phase::Returning);
     json!({

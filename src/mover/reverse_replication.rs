@@ -35,8 +35,7 @@ pub async fn run(shared: &Shared) {
         fence::lift(shared, member, fences).await
     });
     let replication = shared.run_periodically("feeding etcd", ms(0), async || {
-        let member =
-            shared.wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed)).await;
+        let member = shared.wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed)).await;
         let (queue, queued_bytes) = Default::default();
         let result = ReverseReplicator { shared, member, queue, queued_bytes }.run().await;
         shared.leader.borrow_mut().replicated_revision = None;
@@ -52,8 +51,7 @@ pub async fn run(shared: &Shared) {
         Ok(())
     });
     let progress = shared.run_periodically("recording etcd's revision", ms(500), async || {
-        let failure =
-            shared.move_state().verification.as_ref().and_then(|verification| verification.failure.clone());
+        let failure = shared.move_state().verification.as_ref().and_then(|verification| verification.failure.clone());
         let replicated = shared
             .leader
             .borrow()
@@ -107,16 +105,13 @@ impl ReverseReplicator<'_> {
 
     /// Queues a request for each revision after `last_queued`, and periodically synchronizes leases and compactions.
     async fn enqueue_loop(&self, mut last_queued: u64) -> Result<(), ReplicationError> {
-        let (shared, mut guards, mut compacted, mut next_sync_at) =
-            (self.shared, OrderGuards::default(), 0, Nanos(0));
+        let (shared, mut guards, mut compacted, mut next_sync_at) = (self.shared, OrderGuards::default(), 0, Nanos(0));
         let is_sync_requested =
             || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.0;
         loop {
             shared
                 .wait_until(|| {
-                    shared.view().revision > last_queued
-                        || is_sync_requested()
-                        || shared.is_past(next_sync_at)
+                    shared.view().revision > last_queued || is_sync_requested() || shared.is_past(next_sync_at)
                 })
                 .await;
             let (sync_request, start) = (shared.leader.borrow().lease_sync_requests, shared.now());
@@ -138,8 +133,7 @@ impl ReverseReplicator<'_> {
                 }
                 shared.leader.borrow_mut().last_lease_sync = (sync_request, last_queued);
                 shared.clear_error("feeding etcd");
-                next_sync_at =
-                    shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
+                next_sync_at = shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
             }
             drop(view);
             shared.wait_until(|| shared.is_past(start.plus(VIEW_INTERVAL_MIN))).await;
@@ -152,10 +146,8 @@ impl ReverseReplicator<'_> {
         last_queued: u64,
         guards: &mut OrderGuards,
     ) -> Result<(), ReplicationError> {
-        let (shared, mut cursor, mut next_revision) =
-            (self.shared, view.walk_after(last_queued), last_queued + 1);
-        let (mut revisions, mut is_done, mut pending) =
-            (Vec::<RevisionChanges>::new(), false, None::<ReplayRequest>);
+        let (shared, mut cursor, mut next_revision) = (self.shared, view.walk_after(last_queued), last_queued + 1);
+        let (mut revisions, mut is_done, mut pending) = (Vec::<RevisionChanges>::new(), false, None::<ReplayRequest>);
         while !is_done {
             is_done = view.walk(&mut cursor, &mut 256, |change| {
                 if revisions.last().is_none_or(|last| last.number != change.revision.0) {
@@ -166,8 +158,7 @@ impl ReverseReplicator<'_> {
             // Hold back the last revision, because the next slice of the walk may add changes to it.
             let complete: Vec<RevisionChanges> =
                 revisions.drain(..revisions.len().saturating_sub(usize::from(!is_done))).collect();
-            leases::grant(shared, self.member, view, complete.iter().flat_map(RevisionChanges::leases))
-                .await?;
+            leases::grant(shared, self.member, view, complete.iter().flat_map(RevisionChanges::leases)).await?;
             for revision in complete {
                 if revision.number != next_revision {
                     break;
@@ -207,9 +198,7 @@ impl ReverseReplicator<'_> {
         let mut sender = Sender::new(self.shared, self.member);
         loop {
             let mut step = || {
-                sender
-                    .step(&mut self.queue.borrow_mut())
-                    .map(|freed_bytes| (freed_bytes > 0).then_some(freed_bytes))
+                sender.step(&mut self.queue.borrow_mut()).map(|freed_bytes| (freed_bytes > 0).then_some(freed_bytes))
             };
             let freed_bytes = self.shared.wait_for(|| step().transpose()).await?;
             self.queued_bytes.set(self.queued_bytes.get() - freed_bytes);

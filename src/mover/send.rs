@@ -56,25 +56,19 @@ impl QueuedRequest {
         let ReplayRequest { revisions, path, .. } = &self.replay;
         let first = *revisions.start();
         let fatal_errors = ["too large", "too many operations", "duplicate key", "larger than max"];
-        Some(
-            match call
-                .peek(|response| (*path != TXN || has_succeeded(response), header_revision(response)))?
-            {
-                Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
-                Ok((false, revision)) if revision + 1 < first => Ok(0),
-                // A request from a lost connection may have arrived late. The next verification detects any divergence.
-                Ok((false, revision)) if revision >= first => {
-                    Err(format!("etcd had revision {revision} already").into())
-                }
-                Ok(_) => Err(ReplicationError::Diverged(format!(
-                    "another client has written to etcd, or a lease has expired there, near revision {first}"
-                ))),
-                Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => Err(
-                    ReplicationError::Diverged(format!("etcd refuses revision {first}: {}", failure.text)),
-                ),
-                Err(failure) => Err(failure.into()),
-            },
-        )
+        Some(match call.peek(|response| (*path != TXN || has_succeeded(response), header_revision(response)))? {
+            Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
+            Ok((false, revision)) if revision + 1 < first => Ok(0),
+            // A request from a lost connection may have arrived late. The next verification detects any divergence.
+            Ok((false, revision)) if revision >= first => Err(format!("etcd had revision {revision} already").into()),
+            Ok(_) => Err(ReplicationError::Diverged(format!(
+                "another client has written to etcd, or a lease has expired there, near revision {first}"
+            ))),
+            Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
+                Err(ReplicationError::Diverged(format!("etcd refuses revision {first}: {}", failure.text)))
+            }
+            Err(failure) => Err(failure.into()),
+        })
     }
 }
 
@@ -121,15 +115,9 @@ impl<'a> Sender<'a> {
             && shared.links.borrow().has_capacity(member)
         {
             let ReplayRequest { path, request, .. } = &entry.replay;
-            let send =
-                |_| shared.start_call(member, path, &[request], &shared.token.borrow(), Some(ms(10_000)));
-            self.echo = Some(shared.start_call(
-                member,
-                "/grpc.health.v1.Health/Check",
-                &[&[]],
-                &[],
-                Some(CALL_TIMEOUT),
-            ));
+            let send = |_| shared.start_call(member, path, &[request], &shared.token.borrow(), Some(ms(10_000)));
+            self.echo =
+                Some(shared.start_call(member, "/grpc.health.v1.Health/Check", &[&[]], &[], Some(CALL_TIMEOUT)));
             (entry.calls, entry.sent_at, entry.round) =
                 ((0..entry.unconfirmed).map(send).collect(), shared.now(), self.round);
         }

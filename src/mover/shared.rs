@@ -116,12 +116,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(
-        config: Config,
-        services: Services,
-        channels: Arc<MoverChannels>,
-        mailbox: Arc<Mailbox>,
-    ) -> Shared {
+    pub fn new(config: Config, services: Services, channels: Arc<MoverChannels>, mailbox: Arc<Mailbox>) -> Shared {
         Shared {
             links: Rc::new(RefCell::new(Links::new(&config))),
             members: RefCell::new(config.servers.iter().map(|_| SourceMember::default()).collect()),
@@ -195,8 +190,7 @@ impl Shared {
     }
 
     pub fn random_bytes<const N: usize>(&self) -> [u8; N] {
-        let bytes: Vec<u8> =
-            (0..N.div_ceil(8)).flat_map(|_| (self.services.random)().to_le_bytes()).collect();
+        let bytes: Vec<u8> = (0..N.div_ceil(8)).flat_map(|_| (self.services.random)().to_le_bytes()).collect();
         std::array::from_fn(|index| bytes[index])
     }
 
@@ -306,14 +300,10 @@ impl Shared {
                     leader.owner = if is_claim { move_state.owner } else { leader.owner };
                     Ok(CommitReply { revision, flags })
                 }
-                (Some(Reply { status, .. }), Some(move_state)) if move_state.owner == owner => {
-                    Err(match status {
-                        Status::Stale => {
-                            "the step does not fit the phase or the revision of this cluster".into()
-                        }
-                        other => other.to_string(),
-                    })
-                }
+                (Some(Reply { status, .. }), Some(move_state)) if move_state.owner == owner => Err(match status {
+                    Status::Stale => "the step does not fit the phase or the revision of this cluster".into(),
+                    other => other.to_string(),
+                }),
                 _ => {
                     leader.owner = 0;
                     Err("another node has taken over the move".into())

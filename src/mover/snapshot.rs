@@ -79,8 +79,7 @@ pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot,
     if let Some(mut entries) = database.bucket(records::AUTH)? {
         while entries.next_record(|key, value| auth.read_entry(key, value))?.is_some() {}
     }
-    let mut snapshot =
-        AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
+    let mut snapshot = AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
     if let Some(mut roles) = database.bucket(records::AUTH_ROLES)? {
         while let Some(role) = roles.next_record(records::Role::decode)? {
             let permissions = role.permissions.iter().map(|permission| Permission {

@@ -50,11 +50,7 @@ pub struct SourceMember {
 
 impl Default for SourceMember {
     fn default() -> SourceMember {
-        SourceMember {
-            status: Err("it has not been asked yet".into()),
-            client_counts: None,
-            is_counted: false,
-        }
+        SourceMember { status: Err("it has not been asked yet".into()), client_counts: None, is_counted: false }
     }
 }
 
@@ -105,8 +101,7 @@ impl Shared {
     fn is_leader(&self, member: usize) -> Option<bool> {
         let members = self.members.borrow();
         let status = members[member].status.as_ref().ok().filter(|_| self.links.borrow().is_ready(member))?;
-        let is_usable =
-            status.cluster_id == self.move_state().cluster_id && status.leader != 0 && !status.is_learner;
+        let is_usable = status.cluster_id == self.move_state().cluster_id && status.leader != 0 && !status.is_learner;
         is_usable.then_some(status.leader == status.id)
     }
 
@@ -116,9 +111,7 @@ impl Shared {
 
     /// Returns a usable member, preferably etcd's leader.
     pub fn best_member(&self) -> Result<usize, &'static str> {
-        self.usable_members()
-            .min_by_key(|member| self.is_leader(*member) != Some(true))
-            .ok_or("no etcd member answers")
+        self.usable_members().min_by_key(|member| self.is_leader(*member) != Some(true)).ok_or("no etcd member answers")
     }
 
     pub fn start_call(
@@ -140,9 +133,7 @@ impl Shared {
     /// The next message of a stream, or `None` at its end.
     pub async fn next_message(&self, call: &Call, timeout: Nanos) -> Result<Option<Vec<u8>>, CallError> {
         let message = self.timeout(timeout, self.wait_for(|| call.next_message())).await;
-        message.unwrap_or_else(|| {
-            Err(CallError { url: call.url.clone(), text: "it does not answer in time".into() })
-        })
+        message.unwrap_or_else(|| Err(CallError { url: call.url.clone(), text: "it does not answer in time".into() }))
     }
 
     /// Makes one attempt at a call. Returns all its responses.
@@ -159,18 +150,11 @@ impl Shared {
             let call = self.start_call(member, path, messages, token, Some(timeout));
             self.wait_for(|| call.take_result()).await
         };
-        let failure =
-            |text: &str| Err(CallError { url: self.config.servers[member].url().into(), text: text.into() });
+        let failure = |text: &str| Err(CallError { url: self.config.servers[member].url().into(), text: text.into() });
         // etcd never responds to a request that it forwarded to a failed leader, so give up soon after a leader change.
         let leader_changed = async {
-            let leader = || {
-                self.members.borrow()[member]
-                    .status
-                    .as_ref()
-                    .ok()
-                    .map(|status| status.leader)
-                    .filter(|id| *id != 0)
-            };
+            let leader =
+                || self.members.borrow()[member].status.as_ref().ok().map(|status| status.leader).filter(|id| *id != 0);
             let initial_leader = self.wait_for(leader).await;
             self.wait_until(|| leader().is_some_and(|current| current != initial_leader)).await;
             self.sleep(ELECTION_GRACE).await;
@@ -194,13 +178,9 @@ impl Shared {
         loop {
             let token = self.token.borrow().clone();
             match self.call_once(member, path, messages, &token, timeout).await {
-                Err(failure) if failure.needs_login() && retries == 0 => {
-                    self.log_in(member, &token, failure).await?
-                }
+                Err(failure) if failure.needs_login() && retries == 0 => self.log_in(member, &token, failure).await?,
                 // A new token is valid at a member only once that member has applied the login.
-                Err(failure) if failure.contains("invalid auth token") && retries < 5 => {
-                    self.sleep(ms(50)).await
-                }
+                Err(failure) if failure.contains("invalid auth token") && retries < 5 => self.sleep(ms(50)).await,
                 result => return result,
             }
             retries += 1;
@@ -214,12 +194,7 @@ impl Shared {
 
     /// Logs in to replace `rejected_token`, unless another task has already replaced it. Returns `error` if the mover has no
     /// credentials.
-    pub async fn log_in(
-        &self,
-        member: usize,
-        rejected_token: &[u8],
-        error: CallError,
-    ) -> Result<(), CallError> {
+    pub async fn log_in(&self, member: usize, rejected_token: &[u8], error: CallError) -> Result<(), CallError> {
         let _guard = self.login_lock.lock(self).await;
         if *self.token.borrow() != rejected_token {
             return Ok(());
@@ -237,8 +212,7 @@ impl Shared {
             put_bytes(out, 1, name.as_bytes());
             put_bytes(out, 2, password.as_bytes());
         });
-        let response =
-            self.call_once(member, "/etcdserverpb.Auth/Authenticate", &[&request], &[], ms(5000)).await;
+        let response = self.call_once(member, "/etcdserverpb.Auth/Authenticate", &[&request], &[], ms(5000)).await;
         let response = response
             .map(|responses| responses.concat())
             .or_else(|failure| failure.ignore("authentication is not enabled"))?;
@@ -302,8 +276,7 @@ impl Shared {
                 self.refresh_status(member).await;
                 let has_leader = || self.usable_members().any(|other| self.is_leader(other) == Some(true));
                 self.sleep(ms(50)).await;
-                self.timeout(ms(450), self.wait_until(|| self.is_leader(member).is_none() || !has_leader()))
-                    .await;
+                self.timeout(ms(450), self.wait_until(|| self.is_leader(member).is_none() || !has_leader())).await;
             }
         };
         join_all((0..self.config.servers.len()).map(poll_member)).await;

@@ -63,11 +63,9 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
 async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
     let replicated = || shared.leader.borrow().replicated_revision.unwrap_or(0);
     let (start_revision, revision) = (replicated(), shared.commit(&MoveOp::Return).await?.revision);
-    let has_caught_up =
-        shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated() >= revision)).await.is_some();
+    let has_caught_up = shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated() >= revision)).await.is_some();
     undo(shared).await?;
-    let (progress, backlog) =
-        (replicated().saturating_sub(start_revision), revision.saturating_sub(replicated()));
+    let (progress, backlog) = (replicated().saturating_sub(start_revision), revision.saturating_sub(replicated()));
     if has_caught_up {
         shared.leader.borrow_mut().lag = Some(Nanos(0));
     } else if backlog > BACKLOG_SMALL
@@ -85,17 +83,9 @@ async fn undo(shared: &Shared) -> Result<()> {
 }
 
 /// Runs the steps that pause writes. Aborts them if they fail or take longer than `pause_max`.
-async fn with_writes_paused(
-    shared: &Shared,
-    pause_max: Nanos,
-    steps: impl Future<Output = Result<()>>,
-) -> Result<()> {
-    let timeout_error = || {
-        Err(format!(
-            "it has not completed within {} ms; try again, or raise --max-pause-ms",
-            pause_max.as_millis()
-        ))
-    };
+async fn with_writes_paused(shared: &Shared, pause_max: Nanos, steps: impl Future<Output = Result<()>>) -> Result<()> {
+    let timeout_error =
+        || Err(format!("it has not completed within {} ms; try again, or raise --max-pause-ms", pause_max.as_millis()));
     let Err(error) = shared.timeout(pause_max, steps).await.unwrap_or_else(timeout_error) else {
         return Ok(());
     };
@@ -107,8 +97,7 @@ async fn with_writes_paused(
 /// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write pause.
 pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     let is_real = command != MoveCommand::Rehearse;
-    let pause_max =
-        if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_MAX };
+    let pause_max = if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_MAX };
     timed_step(shared, "checking etcd", async {
         let guard = shared.copy_lock.lock(shared).await;
         shared.count_clients().await;
@@ -132,9 +121,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
             .into_iter()
             .for_each(|blocker| shared.mailbox.add_note(blocker.text));
         if result.as_ref().is_ok_and(|pause| *pause > MoveCommand::PAUSE_MAX) {
-            shared
-                .mailbox
-                .add_note("a switch that takes so long is undone, unless you raise --max-pause-ms".into());
+            shared.mailbox.add_note("a switch that takes so long is undone, unless you raise --max-pause-ms".into());
         }
     }
     result
@@ -162,19 +149,12 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
     .await?;
     let start = shared.now();
     with_writes_paused(shared, pause_max, async {
-        timed_step(
-            shared,
-            "holding writes",
-            shared.commit(if is_real { &MoveOp::Fence } else { &MoveOp::GetState }),
-        )
-        .await?;
+        timed_step(shared, "holding writes", shared.commit(if is_real { &MoveOp::Fence } else { &MoveOp::GetState }))
+            .await?;
         let fence_number = shared.move_state().fences;
         let revision = match is_real {
             true => timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?,
-            false => {
-                timed_step(shared, "asking etcd in place of the fence", fence::dry_run(shared, member))
-                    .await?
-            }
+            false => timed_step(shared, "asking etcd in place of the fence", fence::dry_run(shared, member)).await?,
         };
         timed_step(shared, &format!("catching up to revision {revision}"), async {
             shared.wait_until(|| shared.view().revision >= revision).await;
@@ -212,8 +192,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
 
 /// Makes etcd the primary again. Returns the duration of the write pause.
 pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
-    timed_step(shared, "waiting for etcd to catch up", wait_until_unblocked(shared, MoveCommand::BACK))
-        .await?;
+    timed_step(shared, "waiting for etcd to catch up", wait_until_unblocked(shared, MoveCommand::BACK)).await?;
     let (member, start) = (shared.best_member()?, shared.now());
     with_writes_paused(shared, pause_max, async {
         timed_step(shared, "holding writes", shared.commit(&MoveOp::Return)).await?;
@@ -221,16 +200,13 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
             let sync_request = shared.leader.borrow().lease_sync_requests + 1;
             shared.leader.borrow_mut().lease_sync_requests = sync_request;
             Ok(shared
-                .wait_for(|| {
-                    Some(shared.leader.borrow().last_lease_sync).filter(|sync| sync.0 >= sync_request)
-                })
+                .wait_for(|| Some(shared.leader.borrow().last_lease_sync).filter(|sync| sync.0 >= sync_request))
                 .await
                 .1)
         })
         .await?;
         timed_step(shared, &format!("handing over at revision {revision}"), async {
-            let is_same =
-                shared.source_revision(member).await? == revision || planted::is(Bug::WriteWhileReturning);
+            let is_same = shared.source_revision(member).await? == revision || planted::is(Bug::WriteWhileReturning);
             if !is_same || verification::verified_connection(shared, member).is_none() {
                 return Err("etcd's data is in doubt; try again after the next proof".into());
             }

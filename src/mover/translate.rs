@@ -116,9 +116,7 @@ fn encode_txn(out: &mut Vec<u8>, txn: &Txn, node: usize) {
                 Step::Range(range) => put_message(out, op_field::RANGE, |out| encode_range(out, range)),
                 Step::Put(put) => put_message(out, op_field::PUT, |out| encode_put(out, put)),
                 Step::Delete(delete) => put_message(out, op_field::DELETE, |out| encode_delete(out, delete)),
-                Step::Node(next) => {
-                    put_message(out, op_field::TXN, |out| encode_txn(out, txn, *next as usize))
-                }
+                Step::Node(next) => put_message(out, op_field::TXN, |out| encode_txn(out, txn, *next as usize)),
             });
         }
     }
@@ -180,9 +178,8 @@ pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
 
 fn put_reply(out: &mut Vec<u8>, op_field: u8, response: &[u8]) {
     let (start, mut flags) = (reply::begin(out), 0);
-    let put_records = |out: &mut Vec<u8>, field| {
-        repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out))
-    };
+    let put_records =
+        |out: &mut Vec<u8>, field| repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out));
     match op_field {
         op_field::RANGE => {
             put_u64s(out, [number_in(response, 4), repeated_field(response, 2).count() as u64]);

@@ -46,8 +46,7 @@ fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
 
 /// Returns the current connection to `member`, if a verification succeeded during that connection.
 pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection> {
-    let is_equal =
-        shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
+    let is_equal = shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
     current_connection(shared, member)
         .filter(|connection| is_equal && shared.leader.borrow().verified_connections.contains(connection))
 }
@@ -61,10 +60,8 @@ pub fn is_missing(shared: &Shared) -> bool {
 pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result<MemberHash> {
     shared.source_revision(member).await?; // The linearizable read makes the member catch up.
     let request = build_message(|out| put_number(out, 1, revision));
-    let response = shared
-        .call_many(member, "/etcdserverpb.Maintenance/HashKV", &[&request], HASH_TIMEOUT)
-        .await?
-        .concat();
+    let response =
+        shared.call_many(member, "/etcdserverpb.Maintenance/HashKV", &[&request], HASH_TIMEOUT).await?.concat();
     Ok(MemberHash {
         value: number_in(&response, 2),
         revision: if revision == 0 { header_revision(&response) } else { revision },
@@ -78,11 +75,9 @@ pub async fn run(shared: &Shared) {
         .run_periodically("the proof", ms(50), async || {
             let is_due = shared.move_state().verification.as_ref().is_none_or(|verification| {
                 verification.failure.is_none()
-                    && (is_missing(shared)
-                        || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
+                    && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
             });
-            if is_due && shared.best_member().is_ok_and(|member| current_connection(shared, member).is_some())
-            {
+            if is_due && shared.best_member().is_ok_and(|member| current_connection(shared, member).is_some()) {
                 let start = shared.now();
                 let result = verify(shared).await;
                 // A hash is expensive for etcd, so a failed attempt is not repeated at once.
@@ -123,34 +118,28 @@ async fn verify(shared: &Shared) -> Result<()> {
         .map(|member| fetch_hash(shared, *member, if revision == compact_revision { 0 } else { revision }));
     let etcd_hashes = join_all(requests).await.into_iter().collect::<Result<Vec<MemberHash>>>()?;
     if etcd_hashes.is_empty()
-        || etcd_hashes
-            .iter()
-            .any(|hash| (hash.revision, hash.compact_revision) != (revision, compact_revision))
+        || etcd_hashes.iter().any(|hash| (hash.revision, hash.compact_revision) != (revision, compact_revision))
     {
         return Err("the compaction revisions differ for the moment".into());
     }
-    let (mut hash, mut cursor) = (
-        HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision),
-        HistoryCursor::default(),
-    );
+    let (mut hash, mut cursor) =
+        (HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision), HistoryCursor::default());
     while !hash_slice(&view, &mut cursor, &mut hash, revision) {
         shared.yield_now().await;
     }
     let local_hash = u64::from(hash.finish());
-    let failure =
-        members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
-            format!(
-                "at revision {revision}, {} has the hash {} and this cluster has {local_hash}",
-                shared.config.servers[*member].url(),
-                hash.value
-            )
-        });
+    let failure = members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
+        format!(
+            "at revision {revision}, {} has the hash {} and this cluster has {local_hash}",
+            shared.config.servers[*member].url(),
+            hash.value
+        )
+    });
     if let Some(error) = &failure {
         tracing::error!("move: the proof has failed: {error}");
     }
     // Record a mismatch even if the watch has restarted, because a divergent copy can make the watch fail repeatedly.
-    if shared.leader.borrow().restart_count == restart_count
-        || failure.is_some() && shared.move_state().is_following()
+    if shared.leader.borrow().restart_count == restart_count || failure.is_some() && shared.move_state().is_following()
     {
         shared.commit(&MoveOp::Verified { revision, failure }).await?;
         shared.leader.borrow_mut().verified_connections = connections;

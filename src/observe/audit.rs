@@ -69,8 +69,7 @@ impl Audit {
 
     /// Logs the number of suppressed denials. Call this in every turn.
     pub fn flush(&mut self, now: Nanos) {
-        self.denials
-            .flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} more={suppressed}"));
+        self.denials.flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} more={suppressed}"));
     }
 }
 
@@ -88,10 +87,7 @@ mod tests {
         let action = format!("getData /a\n2026 audit who=\"CN=root\" {}", "x".repeat(1_000));
         let event = AuditEvent { door: "zk", user: "CN=b\"ob", from, action: &action };
         let line = event.denial_line("no permission");
-        assert!(
-            line.starts_with("who=\"CN=b\\\"ob\" from=10.0.0.7:5 door=zk what=\"getData /a\\n2026"),
-            "{line}"
-        );
+        assert!(line.starts_with("who=\"CN=b\\\"ob\" from=10.0.0.7:5 door=zk what=\"getData /a\\n2026"), "{line}");
         assert!(line.ends_with("result=refused why=\"no permission\"") && line.len() < 500, "{line}");
     }
 }

@@ -42,22 +42,16 @@ impl Buckets {
 
     /// Merges histograms that have the same bounds. Returns the cumulative count for each bound (in seconds), the total count,
     /// and the sum in seconds.
-    pub fn aggregate<'a>(
-        histograms: impl Iterator<Item = &'a Buckets> + Clone,
-    ) -> (Vec<(f64, u64)>, u64, f64) {
+    pub fn aggregate<'a>(histograms: impl Iterator<Item = &'a Buckets> + Clone) -> (Vec<(f64, u64)>, u64, f64) {
         let bounds = histograms.clone().next().map_or(&[][..], |first| first.bounds);
-        let count =
-            |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
+        let count = |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
         let mut running_total = 0;
         let mut cumulative_count = |index: usize| {
             running_total += count(index);
             running_total
         };
-        let buckets = bounds
-            .iter()
-            .enumerate()
-            .map(|(index, bound)| (bound.0 as f64 / 1e9, cumulative_count(index)))
-            .collect();
+        let buckets =
+            bounds.iter().enumerate().map(|(index, bound)| (bound.0 as f64 / 1e9, cumulative_count(index))).collect();
         let total = if bounds.is_empty() { 0 } else { cumulative_count(bounds.len()) };
         (buckets, total, histograms.map(|histogram| histogram.sum_nanos.read()).sum::<u64>() as f64 / 1e9)
     }

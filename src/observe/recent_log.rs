@@ -45,11 +45,7 @@ mod tests {
             push(LogLine { level: Level::INFO, time: String::new(), text: index.to_string() });
         }
         let (next, lines) = since(start);
-        assert!(
-            next > start + LINES_MAX as u64
-                && lines.len() == LINES_MAX
-                && lines.last().unwrap().text == "512"
-        );
+        assert!(next > start + LINES_MAX as u64 && lines.len() == LINES_MAX && lines.last().unwrap().text == "512");
         assert!(since(next).1.is_empty());
     }
 }

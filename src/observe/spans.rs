@@ -76,8 +76,7 @@ mod tests {
         spans.end(9, Nanos(9_000_000));
         spans.publish(Nanos(1));
         let histogram = spans.published().read();
-        let mut spans: Vec<u64> =
-            histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
+        let mut spans: Vec<u64> = histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
         spans.dedup();
         assert_eq!((histogram.len(), spans), (4, vec![1, 5, 6]));
     }

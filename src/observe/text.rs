@@ -29,9 +29,7 @@ impl MetricsWriter {
                 let family = self.family(&name, metric.help, "counter");
                 write_sample(family, &name, labels, metric.value);
             }
-            Kind::Gauge => {
-                self.gauge(&format!("{prefix}_{}", metric.name), metric.help, labels, metric.value)
-            }
+            Kind::Gauge => self.gauge(&format!("{prefix}_{}", metric.name), metric.help, labels, metric.value),
         }
     }
 
@@ -46,14 +44,7 @@ impl MetricsWriter {
     }
 
     /// Writes a counter or gauge with labels and without the `quorate_` prefix.
-    pub fn unprefixed(
-        &mut self,
-        kind: Kind,
-        name: &str,
-        help: &str,
-        labels: &[(&str, &str)],
-        value: impl Display,
-    ) {
+    pub fn unprefixed(&mut self, kind: Kind, name: &str, help: &str, labels: &[(&str, &str)], value: impl Display) {
         let kind = if kind == Kind::Total { "counter" } else { "gauge" };
         write_sample(self.family(name, help, kind), name, labels, value);
     }
@@ -146,8 +137,7 @@ fn write_sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value:
     out.push_str(name);
     for (n, (key, text)) in labels.iter().enumerate() {
         let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' })
-            .expect("writing to a string cannot fail");
+        write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' }).expect("writing to a string cannot fail");
     }
     let end = if labels.is_empty() { "" } else { "}" };
     writeln!(out, "{end} {value}").expect("writing to a string cannot fail");
@@ -178,9 +168,7 @@ mod tests {
                       # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
         assert!(text.starts_with(expected), "{text}");
         let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{door=\"zk\",le=\"{le}\"}}");
-        for line in
-            [bucket_name("0.001024") + " 0", bucket_name("0.004096") + " 10", bucket_name("+Inf") + " 10"]
-        {
+        for line in [bucket_name("0.001024") + " 0", bucket_name("0.004096") + " 10", bucket_name("+Inf") + " 10"] {
             assert!(text.contains(&line), "{text}");
         }
         assert!(text.ends_with("quorate_write_seconds_count{door=\"zk\"} 10\n"), "{text}");

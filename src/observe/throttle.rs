@@ -71,20 +71,12 @@ impl<S: Ord> Throttle<S> {
 
 impl<K: Ord> Throttle<(K, IpAddr)> {
     /// Records an event, and returns the text to log now, if any. The caller must also call `flush` in every turn.
-    pub fn record_line(
-        &mut self,
-        now: Nanos,
-        kind: K,
-        from: IpAddr,
-        text: impl FnOnce() -> String,
-    ) -> Option<&str> {
+    pub fn record_line(&mut self, now: Nanos, kind: K, from: IpAddr, text: impl FnOnce() -> String) -> Option<&str> {
         let window_end = now.plus(WINDOW);
         self.next_flush = self.next_flush.min(window_end);
         // A client can influence `kind`, so it goes into the source part of the key, which has a cardinality limit.
         match self.entry(("", Some((kind, source_prefix(from)))), LINES_MAX) {
-            Entry::Vacant(entry) => {
-                Some(&entry.insert(Line { text: text(), window_end, suppressed: 0 }).text)
-            }
+            Entry::Vacant(entry) => Some(&entry.insert(Line { text: text(), window_end, suppressed: 0 }).text),
             Entry::Occupied(entry) => {
                 entry.into_mut().suppressed += 1;
                 None
@@ -148,11 +140,7 @@ mod tests {
         assert_eq!(record(secs(2), 1, "fd00::2"), None, "one host can have both");
         assert_eq!(flush(&mut throttle, secs(59)), []);
         assert_eq!(flush(&mut throttle, secs(60)), [("1 10.0.0.1".into(), 1)]);
-        assert_eq!(
-            throttle.record_line(secs(61), 1, ip("10.0.0.1"), String::new),
-            None,
-            "the count was a line"
-        );
+        assert_eq!(throttle.record_line(secs(61), 1, ip("10.0.0.1"), String::new), None, "the count was a line");
         assert_eq!(flush(&mut throttle, secs(62)), [("1 fd00::1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(200)), [("1 10.0.0.1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(300)), []);
@@ -163,8 +151,7 @@ mod tests {
     fn lines_are_bounded_for_many_addresses() {
         let mut throttle = Throttle::default();
         let addresses = (0..100_000u32).map(|n| IpAddr::from(n.to_be_bytes()));
-        let logged =
-            addresses.filter(|from| throttle.record_line(secs(1), 0, *from, || "x".into()).is_some()).count();
+        let logged = addresses.filter(|from| throttle.record_line(secs(1), 0, *from, || "x".into()).is_some()).count();
         assert_eq!((logged, throttle.lines.len()), (LINES_MAX + 1, LINES_MAX + 1));
         assert_eq!(flush(&mut throttle, secs(61)), [("x".into(), 100_000 - LINES_MAX as u64 - 1)]);
     }
@@ -172,8 +159,7 @@ mod tests {
     #[test]
     fn one_line_a_minute_with_a_count() {
         let mut throttle = Throttle::default();
-        let logged =
-            (0..150).filter_map(|second| throttle.record(Nanos::from_millis(1000 * second), "bad", 7));
+        let logged = (0..150).filter_map(|second| throttle.record(Nanos::from_millis(1000 * second), "bad", 7));
         assert_eq!(logged.collect::<Vec<_>>(), [0, 59, 59]);
         assert_eq!(throttle.record(Nanos::from_millis(150_000), "worse", 7), Some(0));
         assert_eq!(throttle.record(Nanos::from_millis(150_000), "bad", 8), Some(0));
@@ -182,8 +168,7 @@ mod tests {
     #[test]
     fn many_sources_produce_few_lines() {
         let mut throttle = Throttle::default();
-        let logged =
-            (0..100_000).filter(|&source| throttle.record(Nanos(source), "bad", source).is_some()).count();
+        let logged = (0..100_000).filter(|&source| throttle.record(Nanos(source), "bad", source).is_some()).count();
         assert_eq!(logged, SOURCES_MAX + 1);
         assert_eq!(throttle.lines.len(), SOURCES_MAX + 1);
         assert_eq!(throttle.record(WINDOW.plus(WINDOW), "bad", 5), Some(0), "their minute is over");

@@ -68,10 +68,8 @@ impl Trace {
         // The last acknowledgement before the commit was the one that completed the majority.
         let acks = self.follower_acks().map(|(node, elapsed)| (Step::Follower(node), elapsed));
         let acks = acks.chain(self.durable_after.map(|elapsed| (Step::Disk, elapsed)));
-        let last_ack =
-            acks.filter(|(_, elapsed)| *elapsed <= commit_time).max_by_key(|(_, elapsed)| *elapsed);
-        let commit_step =
-            if self.is_leader { last_ack.map_or(Step::Disk, |(step, _)| step) } else { Step::Leader };
+        let last_ack = acks.filter(|(_, elapsed)| *elapsed <= commit_time).max_by_key(|(_, elapsed)| *elapsed);
+        let commit_step = if self.is_leader { last_ack.map_or(Step::Disk, |(step, _)| step) } else { Step::Leader };
         let apply_time = self.applied_after.unwrap_or_default().since(commit_time);
         let steps = [(Step::Queue, self.queue_time), (commit_step, commit_time), (Step::Apply, apply_time)];
         steps.into_iter().max_by_key(|(_, elapsed)| *elapsed).expect("there are three")
@@ -240,17 +238,11 @@ mod tests {
             (trace.total_time(), trace.durable_after, trace.applied_after),
             (millis(48), Some(millis(2)), Some(millis(47)))
         );
-        assert_eq!(
-            trace.follower_acks().collect::<Vec<_>>(),
-            [(NodeId(2), millis(40)), (NodeId(3), millis(45))]
-        );
+        assert_eq!(trace.follower_acks().collect::<Vec<_>>(), [(NodeId(2), millis(40)), (NodeId(3), millis(45))]);
         let slow_disk = Trace { durable_after: Some(millis(40)), ..trace };
         assert_eq!(slow_disk.longest_step(), (Step::Disk, millis(40)));
         assert_eq!(Trace { queue_time: millis(99), ..trace }.longest_step(), (Step::Queue, millis(99)));
-        assert_eq!(
-            Trace { applied_after: Some(millis(99)), ..trace }.longest_step(),
-            (Step::Apply, millis(59))
-        );
+        assert_eq!(Trace { applied_after: Some(millis(99)), ..trace }.longest_step(), (Step::Apply, millis(59)));
         assert_eq!(Trace { is_leader: false, ..trace }.longest_step().0, Step::Leader);
     }
 

@@ -80,16 +80,12 @@ impl MemoryAccount {
     /// unused.
     pub(crate) fn allowed_bytes(&self, edge_index: usize) -> usize {
         let others = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
-        let used: u64 =
-            others.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORIES]).map(Counter::read).sum();
-        (self.guaranteed_bytes() * self.edges.len())
-            .saturating_sub(used as usize)
-            .max(self.guaranteed_bytes())
+        let used: u64 = others.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORIES]).map(Counter::read).sum();
+        (self.guaranteed_bytes() * self.edges.len()).saturating_sub(used as usize).max(self.guaranteed_bytes())
     }
 
     pub(crate) fn publish(&self, edge_index: usize, usage: Usage, submitted: usize, replies: usize) {
-        let values =
-            [usage.requests, usage.responses, usage.watches, usage.blocking_queries, submitted, replies];
+        let values = [usage.requests, usage.responses, usage.watches, usage.blocking_queries, submitted, replies];
         self.edges[edge_index].iter().zip(values).for_each(|(counter, bytes)| counter.set(bytes as u64));
     }
 }

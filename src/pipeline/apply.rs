@@ -279,9 +279,7 @@ impl Apply {
                 self.apply_batches();
                 self.end_reads();
             }
-            if self.queue.is_empty()
-                && self.channels.order.0.free_slots() > 4 + self.unknown_keep_alives.len()
-            {
+            if self.queue.is_empty() && self.channels.order.0.free_slots() > 4 + self.unknown_keep_alives.len() {
                 let keep_alives = std::mem::take(&mut self.unknown_keep_alives);
                 keep_alives.into_iter().for_each(|(from, ids)| self.keep_alive(from, ids));
                 self.log_alarms();
@@ -303,23 +301,19 @@ impl Apply {
         } else {
             now.plus(channel::RETRY_INTERVAL)
         };
-        let can_progress =
-            !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
+        let can_progress = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
         let can_progress = can_progress || self.has_servable_reads() && !self.machine.is_partially_applied();
         let can_progress = can_progress && self.is_serving() && self.has_output_capacity();
+        let can_progress = can_progress && (self.machine.is_partially_applied() || !self.awaits_leaves(Waiter::Query));
         let can_progress =
-            can_progress && (self.machine.is_partially_applied() || !self.awaits_leaves(Waiter::Query));
-        let can_progress = can_progress
-            || !self.pending_resets.is_empty()
-            || !could_serve_reads && self.can_serve_local_reads();
+            can_progress || !self.pending_resets.is_empty() || !could_serve_reads && self.can_serve_local_reads();
         let save_at = if self.channels.order.0.free_slots() > 4 {
             self.next_save_time()
         } else {
             now.plus(channel::RETRY_INTERVAL)
         };
         let save_at = save_at.min(checkpoint_at);
-        let has_more_work =
-            std::mem::take(&mut self.notified_order) || can_progress && !self.halted || save_at <= now;
+        let has_more_work = std::mem::take(&mut self.notified_order) || can_progress && !self.halted || save_at <= now;
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
         let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
@@ -368,9 +362,7 @@ impl Apply {
             match message {
                 ApplyIn::Committed(batches) => self.queue.extend(batches),
                 ApplyIn::MinReadIndex(index) => self.set_min_read_index(index),
-                ApplyIn::ReadAt { index, reads } => {
-                    self.waiting_reads.entry(index).or_default().extend(reads)
-                }
+                ApplyIn::ReadAt { index, reads } => self.waiting_reads.entry(index).or_default().extend(reads),
                 ApplyIn::ClusterView(cluster_view) => {
                     if cluster_view.members != self.cluster_view.members {
                         self.machine.set_members(cluster_view.members.clone());
@@ -390,9 +382,7 @@ impl Apply {
                         self.ticks = Nanos(0);
                     }
                 }
-                ApplyIn::Clock { local_time: time, ticks } => {
-                    (self.clock, self.tick_at) = (Some((time, ticks)), time)
-                }
+                ApplyIn::Clock { local_time: time, ticks } => (self.clock, self.tick_at) = (Some((time, ticks)), time),
                 ApplyIn::QuorumCapacity(bytes) => self.machine.set_size_limit(bytes),
                 ApplyIn::KeepAlives { from, time, ids } => {
                     self.ticks = self.ticks.max(time);
@@ -407,8 +397,7 @@ impl Apply {
 
     /// Whether the channels to the edges and to the order stage have capacity for a batch's output.
     fn has_output_capacity(&self) -> bool {
-        self.channels.order.0.free_slots() > 4
-            && self.channels.edges.iter().all(|(tx, _)| tx.free_slots() > 4)
+        self.channels.order.0.free_slots() > 4 && self.channels.edges.iter().all(|(tx, _)| tx.free_slots() > 4)
     }
 
     fn apply_batches(&mut self) {
@@ -460,9 +449,7 @@ impl Apply {
         }
         let body = batch.body();
         while self.cursor.offset < body.len() {
-            if std::mem::take(&mut self.sent_early)
-                && (!self.has_output_capacity() || self.has_blocking_reads())
-            {
+            if std::mem::take(&mut self.sent_early) && (!self.has_output_capacity() || self.has_blocking_reads()) {
                 *budget = 0;
             }
             if *budget == 0 {
@@ -475,15 +462,14 @@ impl Apply {
                 *budget = budget.saturating_sub(self.take_copied_page_count() * COMMANDS_PER_COPY);
             }
             let command = Command::decode(&mut rest).ok_or_else(|| invalid_command_error(batch))?;
-            let applied =
-                self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
+            let applied = self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
             if applied != Some(true) {
                 self.cursor.in_progress |= applied.is_some();
                 *budget = 0;
                 return Ok(false);
             }
-            let extra_cost = self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND
-                + self.effects.work / work::COMMAND_COST;
+            let extra_cost =
+                self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND + self.effects.work / work::COMMAND_COST;
             *budget = budget.saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
             if self.cursor.in_progress {
                 *budget = 0; // End the turn, so that the reads that waited for this command can run.
@@ -567,10 +553,7 @@ impl Apply {
     fn finish_batch(&mut self, batch: &Batch) {
         self.machine.end_batch();
         self.announce_level();
-        if batch.has_flag(flag::EPOCH_START)
-            && self.leading_epoch == Some(batch.header().epoch)
-            && !self.is_leader
-        {
+        if batch.has_flag(flag::EPOCH_START) && self.leading_epoch == Some(batch.header().epoch) && !self.is_leader {
             self.is_leader = true;
             self.machine.on_become_leader(self.ticks);
         }

@@ -62,19 +62,12 @@ pub fn channel<T>(capacity: usize) -> (Tx<T>, Rx<T>) {
 /// Creates a channel to another thread, which `waker` wakes.
 pub fn channel_with_waker<T>(capacity: usize, waker: Arc<dyn ChannelWaker>) -> (Tx<T>, Rx<T>) {
     let queue = Arc::new(ArrayQueue::new(capacity));
-    (
-        Tx { queue: queue.clone(), waker, overflow: VecDeque::new(), byte_limit: None },
-        Rx { queue, byte_limit: None },
-    )
+    (Tx { queue: queue.clone(), waker, overflow: VecDeque::new(), byte_limit: None }, Rx { queue, byte_limit: None })
 }
 
 /// Makes a new channel report no free slots while it holds more than `max_bytes`. The limit is soft, because the sender may still
 /// fill slots that were reported earlier.
-pub fn limit_bytes<T>(
-    (tx, rx): (Tx<T>, Rx<T>),
-    max_bytes: usize,
-    size_fn: fn(&T) -> usize,
-) -> (Tx<T>, Rx<T>) {
+pub fn limit_bytes<T>((tx, rx): (Tx<T>, Rx<T>), max_bytes: usize, size_fn: fn(&T) -> usize) -> (Tx<T>, Rx<T>) {
     let byte_limit = Some(Arc::new(ByteLimit { bytes: AtomicUsize::new(0), max_bytes, size_fn }));
     (Tx { byte_limit: byte_limit.clone(), ..tx }, Rx { byte_limit, ..rx })
 }

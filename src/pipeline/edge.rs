@@ -20,9 +20,7 @@ pub use doors::AcceptedConnection;
 pub use limits::ConnectionLimits;
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
-use quorate_doors::{
-    Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, ReadResult, RequestLimits, Requester,
-};
+use quorate_doors::{Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, ReadResult, RequestLimits, Requester};
 use quorate_observe::{Latency, SharedHistogram};
 use quorate_state::RealmId;
 
@@ -181,9 +179,7 @@ impl Edge {
     /// The sum of issued commands and queries, accepted connections and received messages. It stays constant while clients send
     /// only heartbeats.
     pub fn activity_count(&self) -> u64 {
-        self.connections.pending.issued_count
-            + self.connections.counters.accepted.read()
-            + self.messages_received
+        self.connections.pending.issued_count + self.connections.counters.accepted.read() + self.messages_received
     }
 
     /// All work that this stage has counted, in the unit of `quorate_base::work`.
@@ -265,12 +261,7 @@ impl Edge {
         }
         self.connections.update_gauges();
         let Connections { memory, pending, .. } = &self.connections;
-        memory.account.publish(
-            memory.edge_id,
-            memory.usage,
-            pending.bytes(),
-            self.channels.from_apply.bytes(),
-        );
+        memory.account.publish(memory.edge_id, memory.usage, pending.bytes(), self.channels.from_apply.bytes());
         let (watches, leases) = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
@@ -307,8 +298,8 @@ impl Edge {
 
     fn handle_message(&mut self, message: EdgeOut) {
         self.messages_received += 1;
-        if let EdgeOut::Outcomes(Outcomes { index, .. })
-        | EdgeOut::ReadResponses(ReadResponses { index, .. }) = &message
+        if let EdgeOut::Outcomes(Outcomes { index, .. }) | EdgeOut::ReadResponses(ReadResponses { index, .. }) =
+            &message
         {
             self.connections.pending.applied = self.connections.pending.applied.max(*index);
         }
@@ -316,9 +307,7 @@ impl Edge {
             EdgeOut::Outcomes(message) => {
                 self.delivery = Some(Delivery::Outcomes { message, next_change: 0, next_item: 0 })
             }
-            EdgeOut::ReadResponses(message) => {
-                self.delivery = Some(Delivery::Responses { message, next_item: 0 })
-            }
+            EdgeOut::ReadResponses(message) => self.delivery = Some(Delivery::Responses { message, next_item: 0 }),
             EdgeOut::Serving(serving) => {
                 self.connections.on_serving(serving);
                 self.serving = serving;
@@ -332,9 +321,7 @@ impl Edge {
                 self.connections.counters.reads_failed.add(tags.len() as u64);
                 tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
             }
-            EdgeOut::MemberChangeResult { tag, verdict } => {
-                self.complete_read(tag, ReadResult::MemberChange(verdict))
-            }
+            EdgeOut::MemberChangeResult { tag, verdict } => self.complete_read(tag, ReadResult::MemberChange(verdict)),
             EdgeOut::Revoked(views) => self.connections.memory.revoked = Some(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
@@ -454,8 +441,7 @@ impl Edge {
 
     fn complete_read(&mut self, tag: u64, response: ReadResult<'_>) {
         let bytes_before = self.connections.pending.bytes();
-        let Some(Requester { conn, token, started_at, consistency }) =
-            self.connections.pending.complete_read(tag)
+        let Some(Requester { conn, token, started_at, consistency }) = self.connections.pending.complete_read(tag)
         else {
             return;
         };
@@ -514,9 +500,7 @@ impl Edge {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            self.channels
-                .to_order
-                .send(EdgeIn::Reads(take_reads(&mut pending.linearizable_reads, self.edge_id)));
+            self.channels.to_order.send(EdgeIn::Reads(take_reads(&mut pending.linearizable_reads, self.edge_id)));
         }
         self.is_backpressured = false;
     }

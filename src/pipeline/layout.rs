@@ -39,10 +39,7 @@ impl Endpoint {
             Endpoint::Stage(stage) => (stage, 0),
             Endpoint::Edge(ordinal) => (Stage::Edge, ordinal),
         };
-        (0..loops.len())
-            .filter(|&index| loops[index].runs(stage))
-            .nth(ordinal)
-            .expect("the layout places every stage")
+        (0..loops.len()).filter(|&index| loops[index].runs(stage)).nth(ordinal).expect("the layout places every stage")
     }
 }
 
@@ -110,8 +107,7 @@ mod tests {
 
     fn format_layout(loops: &[LoopSpec]) -> String {
         let format_loop = |spec: &LoopSpec| {
-            let stages: Vec<_> =
-                spec.stages.iter().map(|stage| format!("{stage:?}").to_lowercase()).collect();
+            let stages: Vec<_> = spec.stages.iter().map(|stage| format!("{stage:?}").to_lowercase()).collect();
             stages.join(" ") + &spec.core.map_or(String::new(), |core| format!("@{core}"))
         };
         loops.iter().map(format_loop).collect::<Vec<_>>().join(" | ")
@@ -128,12 +124,7 @@ mod tests {
             (3, 4, PinPolicy::Auto, "edge@0 | order store peer@1 | apply@2"),
             (4, 4, PinPolicy::Auto, "edge@0 | edge@1 | order store peer@2 | apply@3"),
             (4, 2, PinPolicy::Yes, "edge@0 | edge@1 | order store peer@0 | apply@1"),
-            (
-                8,
-                8,
-                PinPolicy::Auto,
-                "edge@0 | edge@1 | edge@2 | edge@3 | edge@4 | order@5 | store peer@6 | apply@7",
-            ),
+            (8, 8, PinPolicy::Auto, "edge@0 | edge@1 | edge@2 | edge@3 | edge@4 | order@5 | store peer@6 | apply@7"),
             (
                 16,
                 16,
@@ -156,13 +147,9 @@ mod tests {
             let loops = layout(cores, cores, PinPolicy::Auto);
             assert!(loops.len() <= cores.max(1));
             for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
-                assert_eq!(
-                    loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == stage).count(),
-                    1
-                );
+                assert_eq!(loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == stage).count(), 1);
             }
-            let edges =
-                loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == Stage::Edge).count();
+            let edges = loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == Stage::Edge).count();
             assert!((1..=EDGES_MAX).contains(&edges));
         }
     }

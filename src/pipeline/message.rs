@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use quorate_base::{
-    Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
-    Verdict,
+    Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin, Verdict,
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_journal::Batch;

@@ -125,8 +125,7 @@ impl CoreStages {
         let OpenedJournal { cluster, node, hard_state, log, report, .. } = opened;
         let (boot, incarnation, commit) = (hard_state.boot, hard_state.incarnation, hard_state.commit);
         let max_level = tuning.max_level.min(tuning.level_cap.unwrap_or(u16::MAX));
-        let peer_state =
-            PeerState { boot, promised: hard_state.promised, last_index: log.last_index(), max_level };
+        let peer_state = PeerState { boot, promised: hard_state.promised, last_index: log.last_index(), max_level };
         let base = hard_state.base;
         let slots = || log.slots().filter(|slot| slot.index > base.index);
         let headers = slots().map(|slot| (slot.header, slot.state)).collect();
@@ -233,11 +232,7 @@ impl CoreStages {
         peers.set_members(MemberList::from_replica(order.replica()), order.replica().keys());
         let scrubber = Scrubber::new(tuning.checkpoints.scrub_period, tuning.seed, order.volume());
         let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages, scrubber);
-        Ok((
-            CoreStages { peers, order, store, apply, last_turns: LastTurns::default() },
-            edge_channels,
-            admin,
-        ))
+        Ok((CoreStages { peers, order, store, apply, last_turns: LastTurns::default() }, edge_channels, admin))
     }
 
     /// Sets the key with which this node proves its identity to the others. `salt` is random and new in each boot.
@@ -249,23 +244,13 @@ impl CoreStages {
     /// All stages for one shared loop, with its edge if it has one.
     pub fn stages<'a>(&'a mut self, edge: Option<&'a mut Edge>) -> Stages<'a> {
         let CoreStages { peers, order, store, apply, last_turns } = self;
-        Stages {
-            edge,
-            order: Some(order),
-            store: Some(store),
-            peers: Some(peers),
-            apply: Some(apply),
-            last_turns,
-        }
+        Stages { edge, order: Some(order), store: Some(store), peers: Some(peers), apply: Some(apply), last_turns }
     }
 
     /// Describes what the stages are waiting for.
     pub fn describe_progress(&self) -> String {
-        let (order, apply, peers) = (
-            self.order.has_pending_messages(),
-            self.apply.has_pending_messages(),
-            self.peers.has_pending_messages(),
-        );
+        let (order, apply, peers) =
+            (self.order.has_pending_messages(), self.apply.has_pending_messages(), self.peers.has_pending_messages());
         format!(
             "{}; {}; parcels wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
             self.order.describe_progress(),

@@ -356,16 +356,12 @@ impl Order {
                 self.channels.apply.0.send_or_queue(ApplyIn::KeepAlives { from, time: offset, ids });
             }
             Msg::KeepAlives { .. } => {}
-            Msg::MemberChange { id, change } => {
-                self.on_change_request(now, Requester::Node { node: from, id }, change)
-            }
+            Msg::MemberChange { id, change } => self.on_change_request(now, Requester::Node { node: from, id }, change),
             Msg::MemberChangeResult { id, verdict } => self.on_change_response(id, verdict),
             Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
             Msg::FetchSnapshot { index, offset, .. } => self.on_snapshot_request(now, from, index, offset),
-            Msg::FetchDelta { index, since, offset, .. } => {
-                self.on_delta_request(now, from, (index, since), offset)
-            }
+            Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, (index, since), offset),
             Msg::LeafRequest { offset, request } => {
                 self.channels.apply.0.send_or_queue(ApplyIn::LeafRequest { from, offset, request })
             }
@@ -410,9 +406,7 @@ impl Order {
                 StoreOut::ExtentWritten { index } => {
                     self.channels.apply.0.send_or_queue(ApplyIn::ExtentWritten { index })
                 }
-                StoreOut::ExtentDamaged(extent) => {
-                    self.channels.apply.0.send_or_queue(ApplyIn::ExtentDamaged(extent))
-                }
+                StoreOut::ExtentDamaged(extent) => self.channels.apply.0.send_or_queue(ApplyIn::ExtentDamaged(extent)),
                 StoreOut::PagesBytes { request_id, bytes } => {
                     self.channels.apply.0.send_or_queue(ApplyIn::PagesBytes { request_id, bytes })
                 }
@@ -477,9 +471,7 @@ impl Order {
                 }
                 ApplyOut::Converted(root) => self.snapshots.add(root.index, root.total_bytes(), Some(root)),
                 ApplyOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
-                ApplyOut::LeafRequest { offset, request } => {
-                    self.broadcast(&Msg::LeafRequest { offset, request })
-                }
+                ApplyOut::LeafRequest { offset, request } => self.broadcast(&Msg::LeafRequest { offset, request }),
                 ApplyOut::LeafResponse { to, offset, bytes } => {
                     self.outbox.push((to, Msg::LeafResponse { offset, bytes }))
                 }
@@ -539,11 +531,7 @@ impl Order {
                     }
                     EdgeIn::Reads(reads) => self.reads.push(reads),
                     EdgeIn::MemberChange { tag, change } => {
-                        self.on_change_request(
-                            now,
-                            Requester::Client { edge_id: edge_id as u8, tag },
-                            change,
-                        );
+                        self.on_change_request(now, Requester::Client { edge_id: edge_id as u8, tag }, change);
                     }
                     EdgeIn::KeepAlives(ids) => self.reads.add_keep_alives(ids),
                 }

@@ -229,9 +229,7 @@ impl Peers {
         // Received messages go to order immediately, so they need no turn. A completed send needs a turn only if output is
         // queued, which `on_sent` checks.
         self.needs_turn |= match event {
-            NetEvent::Bytes { conn, .. } => {
-                self.inbounds.get(conn).is_none_or(|inbound| inbound.sender.is_none())
-            }
+            NetEvent::Bytes { conn, .. } => self.inbounds.get(conn).is_none_or(|inbound| inbound.sender.is_none()),
             NetEvent::Sent { .. } => false,
             _ => true,
         };
@@ -259,9 +257,7 @@ impl Peers {
                 }
                 Some(id) => {
                     let subject = identity.as_ref().map(|identity| identity.subject.as_str());
-                    if let Some(suppressed) =
-                        self.log_throttle.record(now, "certificate", self.links[&id].ip())
-                    {
+                    if let Some(suppressed) = self.log_throttle.record(now, "certificate", self.links[&id].ip()) {
                         tracing::warn!(%id, subject, suppressed, "the peer's certificate does not name the dialled node");
                     }
                     net.close(*conn);
@@ -272,9 +268,7 @@ impl Peers {
             NetEvent::DialFailed { token, reason } => {
                 let refused = *reason == CloseReason::Refused;
                 // Ignore the failure of a superseded dial, unless the error is "connection refused".
-                if let Some(id) =
-                    self.node_by_token(*token).filter(|id| refused || self.is_latest_dial(*id, *token))
-                {
+                if let Some(id) = self.node_by_token(*token).filter(|id| refused || self.is_latest_dial(*id, *token)) {
                     self.on_link_lost(now, id, refused);
                 }
             }
@@ -286,9 +280,8 @@ impl Peers {
                 };
                 let mut inbound = std::mem::take(entry);
                 let known_sender = inbound.sender;
-                known_sender.inspect(|from| {
-                    self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64)
-                });
+                known_sender
+                    .inspect(|from| self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64));
                 match self.process_bytes(&mut inbound, bytes) {
                     Ok(()) => {
                         if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
@@ -302,21 +295,13 @@ impl Peers {
                         if is_non_member {
                             self.evict_non_members(net);
                         }
-                        admin_query
-                            .into_iter()
-                            .for_each(|admin_query| self.forward_to_admin(*conn, admin_query));
+                        admin_query.into_iter().for_each(|admin_query| self.forward_to_admin(*conn, admin_query));
                     }
                     Err(reason) => {
                         self.needs_turn = true;
                         let (address, peer) = (inbound.address, inbound.sender);
                         if let Some(suppressed) = self.log_throttle.record(now, reason, address) {
-                            tracing::warn!(
-                                ?address,
-                                ?peer,
-                                reason,
-                                suppressed,
-                                "closing a peer's connection"
-                            );
+                            tracing::warn!(?address, ?peer, reason, suppressed, "closing a peer's connection");
                         }
                         self.unauthenticated.remove(*conn);
                         self.counters.malformed.add(1);
@@ -431,8 +416,7 @@ impl Peers {
         }
         // Redial immediately after a loss, because "connection refused" then shows that the process is gone.
         let dial_at = if was_up { now } else { now.plus(link.backoff) };
-        link.backoff =
-            if was_up { REDIAL_DELAY } else { Nanos((link.backoff.0 * 2).min(REDIAL_DELAY_MAX.0)) };
+        link.backoff = if was_up { REDIAL_DELAY } else { Nanos((link.backoff.0 * 2).min(REDIAL_DELAY_MAX.0)) };
         link.state = LinkState::Down { dial_at };
         link.outbox.clear();
         link.in_flight = false;
@@ -539,11 +523,8 @@ impl Peers {
                     self.dial_count += 1;
                     // The low byte of a token is the node id. The higher bits make tokens increase with each dial.
                     let last_token = self.dial_count << 8 | u64::from(id.0);
-                    let first_token = if let LinkState::Dialling { first_token, .. } = link.state {
-                        first_token
-                    } else {
-                        last_token
-                    };
+                    let first_token =
+                        if let LinkState::Dialling { first_token, .. } = link.state { first_token } else { last_token };
                     let deadline = now.plus(REDIAL_DELAY_MAX);
                     link.state = LinkState::Dialling { first_token, last_token, redial_at: deadline };
                     turn.deadline = turn.deadline.min(deadline);

@@ -97,12 +97,8 @@ impl SnapshotWriter {
             EncodeStep::Chunk(block) => {
                 let offset = self.offset;
                 self.offset += block.len() as u64;
-                self.next_chunk_at = self.slack.next_write_at(
-                    self.next_chunk_at,
-                    now,
-                    block.len() as u64,
-                    WRITE_BYTES_PER_SEC,
-                );
+                self.next_chunk_at =
+                    self.slack.next_write_at(self.next_chunk_at, now, block.len() as u64, WRITE_BYTES_PER_SEC);
                 self.in_flight += 1;
                 Some(StoreIn::SnapshotChunk { index, offset, block, total_bytes: self.total_bytes })
             }
@@ -198,10 +194,7 @@ impl SnapshotLoader {
 
     /// Handles a completed read. `block` is empty if the read failed. Returns the state machine once the whole file is loaded.
     pub fn on_read(&mut self, offset: u64, block: Block) -> Result<Option<Box<Machine>>, String> {
-        if offset < self.decoded_offset
-            || offset >= self.read_offset
-            || self.out_of_order.contains_key(&offset)
-        {
+        if offset < self.decoded_offset || offset >= self.read_offset || self.out_of_order.contains_key(&offset) {
             return Ok(None); // Belongs to an earlier attempt to load the same file.
         }
         self.in_flight -= 1;
@@ -232,12 +225,7 @@ impl SnapshotLoader {
             self.conversion_extent_bytes = None;
             self.conversion = can_convert.then(|| Conversion {
                 converter: SnapshotConverter::new(self.base.index.0, machine.tables()),
-                receiver: CheckpointReceiver::new(
-                    Nanos(0),
-                    self.base,
-                    &CheckpointIndex::new(extent_bytes),
-                    None,
-                ),
+                receiver: CheckpointReceiver::new(Nanos(0), self.base, &CheckpointIndex::new(extent_bytes), None),
                 is_started: false,
             });
         }
@@ -289,11 +277,8 @@ mod tests {
             table.put(&n.to_be_bytes(), &[7; 1_600]);
         }
         let base = Base { index: Index(7), ..Base::default() };
-        let mut writer = SnapshotWriter::new(
-            base,
-            SnapshotEncoder::new(base.index, vec![(1, 0, table.freeze().into())]),
-            32 << 20,
-        );
+        let mut writer =
+            SnapshotWriter::new(base, SnapshotEncoder::new(base.index, vec![(1, 0, table.freeze().into())]), 32 << 20);
         for ms in 0.. {
             while writer.deadline() <= Nanos::from_millis(ms) {
                 match writer.step(Nanos::from_millis(ms)) {
@@ -301,8 +286,7 @@ mod tests {
                         assert!(length > 32_000_000);
                         return ms;
                     }
-                    Some(_) => writer
-                        .on_written(Slack::from_free_space(1000u64.saturating_sub(log_growth * ms), 1000)),
+                    Some(_) => writer.on_written(Slack::from_free_space(1000u64.saturating_sub(log_growth * ms), 1000)),
                     None => {}
                 }
             }

@@ -164,10 +164,9 @@ impl Stages<'_> {
     /// Checked at the end of a round, because a stage that ran early may have received input since.
     fn has_pending_input(&self) -> bool {
         let Stages { order, peers, apply, .. } = self;
-        let pending =
-            order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
-                || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
-                || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
+        let pending = order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
+            || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
+            || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
         pending && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
     }
 }
@@ -195,12 +194,7 @@ pub struct LoopStages {
 
 impl LoopStages {
     /// Moves each stage to the loop that the layout has chosen for it. Returns one entry for each of `loops`.
-    pub fn distribute(
-        loops: &[LoopSpec],
-        core: CoreStages,
-        edges: Vec<Edge>,
-        doors: Arc<Servers>,
-    ) -> Vec<LoopStages> {
+    pub fn distribute(loops: &[LoopSpec], core: CoreStages, edges: Vec<Edge>, doors: Arc<Servers>) -> Vec<LoopStages> {
         let mut groups: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
         for (edge_id, edge) in edges.into_iter().enumerate() {
             groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);

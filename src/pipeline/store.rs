@@ -190,28 +190,20 @@ impl Store {
         // Completions of tokens that are not in use are stale.
         let Some(op) = self.ops.take(token).filter(|_| !self.failed) else { return };
         let result = match op {
-            Op::Append { .. } | Op::Superblock if planted::is(Bug::ForgiveFailedFlush) => {
-                Ok(result.unwrap_or(None))
-            }
+            Op::Append { .. } | Op::Superblock if planted::is(Bug::ForgiveFailedFlush) => Ok(result.unwrap_or(None)),
             _ => result,
         };
         let had_events = std::mem::replace(&mut self.has_events, true);
         match (op, result) {
             // Only the last write of a batch needs a turn.
-            (Op::Append { fence, index }, Ok(_)) => {
-                self.has_events = self.on_appended(fence, index) || had_events
-            }
-            (Op::Watermark(watermark), Ok(_)) => {
-                self.persisted_watermark = self.persisted_watermark.max(watermark)
-            }
+            (Op::Append { fence, index }, Ok(_)) => self.has_events = self.on_appended(fence, index) || had_events,
+            (Op::Watermark(watermark), Ok(_)) => self.persisted_watermark = self.persisted_watermark.max(watermark),
             (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
             (Op::CreateSegment, result) => self.on_created(now, result.map(|_| ()), disk),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
             (Op::Pages(step), result) => self.on_pages(step, result, disk),
-            (Op::Snapshot(index, attempt, step), result) => {
-                self.on_snapshot((index, attempt, step), result, disk)
-            }
+            (Op::Snapshot(index, attempt, step), result) => self.on_snapshot((index, attempt, step), result, disk),
             (_, Err(fault)) => self.fail(fault),
         }
     }
@@ -352,8 +344,7 @@ impl Store {
     /// Starts writing queued batches in order, up to the in-flight limits.
     fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
         // Do not append while a truncation or reset is pending, because it moves the end of the log.
-        let is_truncating =
-            matches!(self.blocked_request, Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. }));
+        let is_truncating = matches!(self.blocked_request, Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. }));
         if is_truncating
             || self.superblock.is_truncating()
             || self.closing
@@ -371,8 +362,7 @@ impl Store {
         while let Some((_, batch)) = self.queue.front()
             && budget > 0
             && self.in_flight.len() < params.window_batches as usize
-            && (self.in_flight.is_empty()
-                || self.in_flight_bytes + batch.block().padded().len() <= params.window_bytes)
+            && (self.in_flight.is_empty() || self.in_flight_bytes + batch.block().padded().len() <= params.window_bytes)
         {
             let (epoch, batch) = self.queue.pop_front().expect("checked above");
             budget = budget.saturating_sub(batch.block().padded().len() as u64);
@@ -434,10 +424,8 @@ impl Store {
     /// Advances the durable index, but stops before the first damaged slot, because an acknowledgement covers all earlier
     /// batches.
     fn advance_durable(&mut self) {
-        let last_intact = self
-            .unknown_slots
-            .first()
-            .map_or(self.written_index, |damaged| damaged.prev().min(self.written_index));
+        let last_intact =
+            self.unknown_slots.first().map_or(self.written_index, |damaged| damaged.prev().min(self.written_index));
         self.log.durable = self.log.durable.max(last_intact);
     }
 
@@ -483,9 +471,8 @@ impl Store {
 
     /// Whether no log write is in flight, and the watermark is on the disk.
     pub fn is_closed(&self) -> bool {
-        let is_watermark_written = self.log.durable <= self.persisted_watermark
-            || !self.log.has_segment()
-            || self.superblock.is_truncating();
+        let is_watermark_written =
+            self.log.durable <= self.persisted_watermark || !self.log.has_segment() || self.superblock.is_truncating();
         self.failed || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
     }
 

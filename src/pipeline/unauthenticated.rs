@@ -22,11 +22,7 @@ impl UnauthenticatedPeers {
     /// Adds a connection. If that exceeds the limit, returns the oldest connection, which the caller must close.
     pub fn admit(&mut self, now: Nanos, conn: ConnId) -> Option<ConnId> {
         self.pending.push_back((now.plus(HANDSHAKE_TIMEOUT), conn));
-        if self.pending.len() > CONNECTIONS_MAX {
-            self.pending.pop_front().map(|(_, oldest)| oldest)
-        } else {
-            None
-        }
+        if self.pending.len() > CONNECTIONS_MAX { self.pending.pop_front().map(|(_, oldest)| oldest) } else { None }
     }
 
     /// Removes a connection that has identified itself or is closed.

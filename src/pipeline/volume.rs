@@ -60,15 +60,8 @@ impl VolumeStats {
 impl Default for VolumeStats {
     /// The state is unlimited until the first measurement.
     fn default() -> VolumeStats {
-        let [
-            disk_limit,
-            used_bytes,
-            state_limit,
-            sole_voter_state_limit,
-            is_sole_voter,
-            log_bytes,
-            is_receiving,
-        ] = Default::default();
+        let [disk_limit, used_bytes, state_limit, sole_voter_state_limit, is_sole_voter, log_bytes, is_receiving] =
+            Default::default();
         let (checkpoints, checkpoint_times, blocking_reads, has_damage_reports, damage) = Default::default();
         let volume = VolumeStats {
             disk_limit,

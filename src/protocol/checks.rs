@@ -1,8 +1,8 @@
 //! Validation of requests that needs no state.
 
 use super::ops::{
-    ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn, ArchivedWrite,
-    KEY_MAX, PutRef, TTL_S_MAX, TXN_MAX, TXN_STEPS_MAX, flag,
+    ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn, ArchivedWrite, KEY_MAX, PutRef,
+    TTL_S_MAX, TXN_MAX, TXN_STEPS_MAX, flag,
 };
 use super::write_set::WriteSet;
 use crate::reply::Status;
@@ -138,9 +138,7 @@ impl ArchivedTxn {
     /// The rule of feature level 1: no key changes twice, for any outcome of the compares.
     fn check_keys_strict(&self) -> Result<(), Status> {
         let root = &self.nodes[0];
-        [&root.then, &root.otherwise]
-            .into_iter()
-            .try_for_each(|branch| self.strict_write_set(branch).map(|_| ()))
+        [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.strict_write_set(branch).map(|_| ()))
     }
 
     /// `budget` limits the operations at this level. The recursion ends because nodes refer only to later nodes, each once.

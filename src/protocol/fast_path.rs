@@ -219,8 +219,7 @@ mod tests {
             let start = out.len();
             write_put(&mut out, &key, &value, lease, flags);
             let put = Put { key: key.clone(), value: value.clone(), lease, flags };
-            let (archived, expected) =
-                (Write::open(&out[start..]).unwrap(), Write { ops: vec![Op::Put(put)] });
+            let (archived, expected) = (Write::open(&out[start..]).unwrap(), Write { ops: vec![Op::Put(put)] });
             assert_eq!(rkyv::deserialize::<Write, Failure>(archived).unwrap(), expected);
             assert!(access_plain_puts(&out[start..]).is_some());
             assert_eq!(out.len() - start, expected.encode().len());
@@ -239,18 +238,8 @@ mod tests {
             write_range(&mut out, &key, &value, &params);
             let RangeParams { revision, limit, flags, min_mod, max_mod, min_create, max_create } = params;
             let sort = Sort::Key;
-            let range = Range {
-                key,
-                end: value,
-                revision,
-                limit,
-                flags,
-                sort,
-                min_mod,
-                max_mod,
-                min_create,
-                max_create,
-            };
+            let range =
+                Range { key, end: value, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create };
             assert!(access_plain_range(&out[start..]).is_some());
             let archived = Query::open(&out[start..]).unwrap();
             assert_eq!(rkyv::deserialize::<Query, Failure>(archived).unwrap(), Query::Range(range));

@@ -377,18 +377,14 @@ mod tests {
 
     #[test]
     fn requests_are_read_at_any_alignment_and_always_validated() {
-        let write =
-            Write { ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })] };
+        let write = Write { ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })] };
         let bytes = write.encode();
         for shift in 0..16 {
             let shifted = [vec![0; shift], bytes.clone()].concat();
             let archived = Write::open(&shifted[shift..]).unwrap();
             assert!(archived.check().is_ok());
             let ArchivedOp::Put(put) = &archived.ops[0] else { panic!("another operation") };
-            assert_eq!(
-                (put.key.as_slice(), put.value.as_slice(), put.lease.to_native()),
-                (&b"k"[..], &b"v"[..], 3)
-            );
+            assert_eq!((put.key.as_slice(), put.value.as_slice(), put.lease.to_native()), (&b"k"[..], &b"v"[..], 3));
         }
         for len in 0..bytes.len() {
             if let Some(archived) = Write::open(&bytes[..len]) {
@@ -410,10 +406,7 @@ mod tests {
         assert_eq!(check(vec![node(vec![put("a"), put("a")], vec![])]), Err(Status::DuplicateKey));
         assert_eq!(check(vec![node(vec![put("b"), delete("a", "c")], vec![])]), Err(Status::DuplicateKey));
         let unbounded = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
-        assert_eq!(
-            (check(unbounded.clone()), check_for_etcd(unbounded)),
-            (Err(Status::DuplicateKey), Ok(()))
-        );
+        assert_eq!((check(unbounded.clone()), check_for_etcd(unbounded)), (Err(Status::DuplicateKey), Ok(())));
         assert_eq!(check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]), Ok(()));
         // Both branches of a nested node may put the same key, but not one that the outer branch puts.
         let inner = node(vec![put("x")], vec![put("x")]);

@@ -95,9 +95,7 @@ pub enum Status {
     Moved = 48,
     #[error("this cluster is loading its keys from etcd; see `quorate move status`")]
     Loading = 49,
-    #[error(
-        "users and roles cannot be changed here during a move; change them where etcd leads, or finish the move"
-    )]
+    #[error("users and roles cannot be changed here during a move; change them where etcd leads, or finish the move")]
     UsersFrozen = 50,
     #[error("the request, or a name in it, is too large; nothing has changed")]
     TooLarge = 51,
@@ -220,9 +218,6 @@ mod tests {
     fn every_status_code_round_trips() {
         let count = (0..100).filter_map(Status::from_code).count();
         assert_eq!(count, 42, "a status is missing in from_code's list");
-        assert_eq!(
-            Status::from_code(Status::PermissionNotGranted as u16),
-            Some(Status::PermissionNotGranted)
-        );
+        assert_eq!(Status::from_code(Status::PermissionNotGranted as u16), Some(Status::PermissionNotGranted));
     }
 }

@@ -104,13 +104,9 @@ pub enum ErrorCode {
     BadRequestId = ERROR_CODE_BASE + 6,
     #[error("this connection has no such session")]
     NoSession = ERROR_CODE_BASE + 7,
-    #[error(
-        "this server's state is older than what the client has seen; ask with a quorum check, or another server"
-    )]
+    #[error("this server's state is older than what the client has seen; ask with a quorum check, or another server")]
     ServerBehind = ERROR_CODE_BASE + 8,
-    #[error(
-        "this address has as many connections as it may; close some, or raise --native-per-address of the server"
-    )]
+    #[error("this address has as many connections as it may; close some, or raise --native-per-address of the server")]
     TooManyConnections = ERROR_CODE_BASE + 9,
 }
 
@@ -322,16 +318,12 @@ mod tests {
 
     #[test]
     fn every_code_round_trips() {
-        (0..=255)
-            .filter_map(RequestKind::from_byte)
-            .enumerate()
-            .for_each(|(n, kind)| assert_eq!(kind as usize, n + 1));
+        (0..=255).filter_map(RequestKind::from_byte).enumerate().for_each(|(n, kind)| assert_eq!(kind as usize, n + 1));
         assert_eq!((0..=255).filter_map(RequestKind::from_byte).count(), 10);
         let response_kinds: Vec<u8> =
             (0..=255).filter(|b| ResponseKind::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
         assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70]);
-        let error_codes =
-            (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
+        let error_codes = (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
         assert_eq!(error_codes, 10);
     }
 

@@ -82,8 +82,7 @@ impl<'a> WriteSet<'a> {
     }
 
     fn is_deleted(&self, key: &[u8]) -> bool {
-        let preceding =
-            self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+        let preceding = self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         self.deleted_keys.contains(key) || preceding.is_some_and(|(_, end)| end.is_none_or(|end| key < end))
     }
 
@@ -142,9 +141,8 @@ mod tests {
 
     impl NaiveSet {
         fn conflicts_with(&self, other: &NaiveSet) -> bool {
-            let is_deleted = |key: &Vec<u8>, set: &NaiveSet| {
-                set.deletes.iter().any(|(start, end)| in_range(key, start, end))
-            };
+            let is_deleted =
+                |key: &Vec<u8>, set: &NaiveSet| set.deletes.iter().any(|(start, end)| in_range(key, start, end));
             other.puts.iter().any(|key| self.puts.contains(key) || is_deleted(key, self))
                 || self.puts.iter().any(|key| is_deleted(key, other))
         }
@@ -198,11 +196,8 @@ mod tests {
             *(if result.is_err() { &mut conflicts } else { &mut merges }) += 1;
             if result.is_ok() {
                 for key in &keys {
-                    let is_deleted = first
-                        .deletes
-                        .iter()
-                        .chain(&second.deletes)
-                        .any(|(start, end)| in_range(key, start, end));
+                    let is_deleted =
+                        first.deletes.iter().chain(&second.deletes).any(|(start, end)| in_range(key, start, end));
                     assert_eq!(left.is_deleted(key), is_deleted);
                 }
             }

@@ -183,11 +183,7 @@ impl Realm for Catalog {
             let id = id.to_vec().try_into().map_err(|_| inconsistent("a session's id"))?;
             let session = Session::open(record_buf).ok_or_else(|| inconsistent("a session's record"))?;
             if session.ttl > 0 && !planted::is(Bug::LoseSpansByLoad) {
-                self.timers.set(
-                    execution::session_timer_id(&id),
-                    Nanos(session.ttl),
-                    Nanos(session.renewed_at),
-                );
+                self.timers.set(execution::session_timer_id(&id), Nanos(session.ttl), Nanos(session.renewed_at));
             }
         }
         self.rebuild_heartbeats();

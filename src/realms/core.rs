@@ -193,9 +193,7 @@ impl Session {
 
     fn find(&self, request: u64) -> RequestState<'_> {
         match self.slot(request) {
-            Some(slot) if slot.request == request && slot.is_lost => {
-                RequestState::Rejected(Status::ResultLost)
-            }
+            Some(slot) if slot.request == request && slot.is_lost => RequestState::Rejected(Status::ResultLost),
             Some(slot) if slot.request == request => RequestState::Cached(&slot.result),
             Some(slot) if slot.request > request => RequestState::Rejected(Status::Stale),
             _ if request.saturating_add(u64::from(self.window)) <= self.highest_request => {
@@ -226,20 +224,14 @@ impl Session {
         let window = u16::from_le_bytes([header[0], header[1]]);
         let ttl_ms = u32::from_le_bytes(header[4..8].try_into().ok()?);
         let highest_request = decode_u64(&header[8..16])?;
-        let mut session = Session {
-            window: (window > 0).then_some(window)?,
-            ttl_ms,
-            highest_request,
-            ..Session::default()
-        };
+        let mut session =
+            Session { window: (window > 0).then_some(window)?, ttl_ms, highest_request, ..Session::default() };
         while let Some((header, tail)) = rest.split_first_chunk::<12>() {
             let request = decode_u64(&header[..8])?;
             let len = u32::from_le_bytes(header[8..12].try_into().ok()?);
-            let (result, tail) =
-                tail.split_at_checked(if len == LOST_RESULT_LEN { 0 } else { len as usize })?;
+            let (result, tail) = tail.split_at_checked(if len == LOST_RESULT_LEN { 0 } else { len as usize })?;
             let slot_number = request + u64::from(planted::is(Bug::ShiftResults));
-            *session.slot_mut(slot_number) =
-                Slot { request, result: result.to_vec(), is_lost: len == LOST_RESULT_LEN };
+            *session.slot_mut(slot_number) = Slot { request, result: result.to_vec(), is_lost: len == LOST_RESULT_LEN };
             rest = tail;
         }
         rest.is_empty().then_some(session)
@@ -308,11 +300,10 @@ impl Core {
 
     fn admit_first(&mut self, origin: Origin, sequence: u64) -> Admission {
         let boots = self.boots(origin.node());
-        let is_fenced =
-            boots.split_last().is_some_and(|(current, earlier)| match planted::is(Bug::FenceByClock) {
-                false => earlier.contains(&origin.boot()),
-                true => origin.boot() < *current,
-            });
+        let is_fenced = boots.split_last().is_some_and(|(current, earlier)| match planted::is(Bug::FenceByClock) {
+            false => earlier.contains(&origin.boot()),
+            true => origin.boot() < *current,
+        });
         if is_fenced {
             self.drops.fenced += 1;
             return Admission::Fenced;
@@ -379,8 +370,7 @@ impl Core {
     pub fn lookup_request(&mut self, session: u64, request: u64, now: Nanos) -> RequestState<'_> {
         if let Some(state) = self.sessions.get(&session) {
             self.timers.renew(session, now);
-            self.drops.cached_replies +=
-                u64::from(state.slot(request).is_some_and(|slot| slot.request == request));
+            self.drops.cached_replies += u64::from(state.slot(request).is_some_and(|slot| slot.request == request));
             return state.find(request);
         }
         if planted::is(Bug::ServeGoneSession) {
@@ -392,9 +382,7 @@ impl Core {
 
     /// Like `request`, without side effects.
     pub(crate) fn find_request(&self, session: u64, request: u64) -> RequestState<'_> {
-        self.sessions
-            .get(&session)
-            .map_or(RequestState::Rejected(Status::SessionExpired), |entry| entry.find(request))
+        self.sessions.get(&session).map_or(RequestState::Rejected(Status::SessionExpired), |entry| entry.find(request))
     }
 
     /// Keeps the result of a request that was just executed.
@@ -492,9 +480,7 @@ impl Realm for Core {
                 }
                 None => Status::Malformed,
             },
-            CLOSE_SESSION | EXPIRE => {
-                decode_u64(payload).map_or(Status::Malformed, |id| self.close_session(id))
-            }
+            CLOSE_SESSION | EXPIRE => decode_u64(payload).map_or(Status::Malformed, |id| self.close_session(id)),
             _ => Status::Malformed,
         };
         reply::write_status(&mut effects.reply, status, 0);
@@ -553,10 +539,7 @@ impl Realm for Core {
                 tag::ORIGIN => {
                     let origin = key[1..].try_into().map(u64::from_be_bytes);
                     let origin = Origin(origin.map_err(|_| inconsistent("an origin's key"))?);
-                    self.origins.push((
-                        origin,
-                        decode_u64(value).ok_or_else(|| inconsistent("an origin's counter"))?,
-                    ));
+                    self.origins.push((origin, decode_u64(value).ok_or_else(|| inconsistent("an origin's counter"))?));
                 }
                 tag::SESSION => {
                     let id = key[1..].try_into().map(u64::from_be_bytes);

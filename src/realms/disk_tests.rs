@@ -44,8 +44,7 @@ impl LeafReader for Stream {
 impl Stream {
     pub fn evict(table: &mut Table) -> Arc<Stream> {
         let (mut keys, mut index) = (KeysTable(table), CheckpointIndex::new(EXTENT_BYTES));
-        let (mut writer, mut stream) =
-            (CheckpointWriter::begin(&mut index, &mut keys, 1, u64::MAX), Vec::new());
+        let (mut writer, mut stream) = (CheckpointWriter::begin(&mut index, &mut keys, 1, u64::MAX), Vec::new());
         loop {
             match writer.step(&mut index, &mut keys) {
                 checkpoint::WriteStep::Extent(_, block) => stream.extend_from_slice(&block),

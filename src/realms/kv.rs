@@ -202,16 +202,10 @@ impl Kv {
         (self.store.history_bytes(), self.budget)
     }
 
-    fn prefetch_keys<'a>(
-        &mut self,
-        payloads: &[&'a [u8]],
-        extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>,
-    ) {
+    fn prefetch_keys<'a>(&mut self, payloads: &[&'a [u8]], extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>) {
         if self.store.tables[KEYS].should_prefetch() {
             let mut keys = [&[][..]; PREFETCH_KEYS_MAX];
-            keys.iter_mut()
-                .zip(payloads)
-                .for_each(|(slot, bytes)| *slot = extract_key(bytes).unwrap_or_default());
+            keys.iter_mut().zip(payloads).for_each(|(slot, bytes)| *slot = extract_key(bytes).unwrap_or_default());
             self.store.tables[KEYS].prefetch_paths(&keys[..payloads.len().min(PREFETCH_KEYS_MAX)]);
         }
     }
@@ -257,17 +251,15 @@ impl Kv {
             Retention::Budget => self.budget_compaction_target()?,
             _ => self.auto_compactor.due_revision()?,
         };
-        let can_compact = self.leader.proposed_compaction <= self.store.compacted
-            && !self.maintenance.has_alarm(alarm::CORRUPT);
+        let can_compact =
+            self.leader.proposed_compaction <= self.store.compacted && !self.maintenance.has_alarm(alarm::CORRUPT);
         (revision > self.store.compacted && can_compact && self.move_state.is_primary()).then_some(revision)
     }
 
     /// When the history exceeds three quarters of its budget, returns the revision that drops the older half.
     fn budget_compaction_target(&self) -> Option<u64> {
-        let budget = self
-            .budget
-            .min((self.leader.history_space / 4 * 3).max(HISTORY_MIN))
-            .min(self.leader.auto_compact_limit?);
+        let budget =
+            self.budget.min((self.leader.history_space / 4 * 3).max(HISTORY_MIN)).min(self.leader.auto_compact_limit?);
         if self.is_freeing || self.store.history_bytes() < budget / 4 * 3 {
             return None;
         }
@@ -406,8 +398,7 @@ impl Realm for Kv {
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let inconsistent = |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
-        let (tables, history) =
-            (std::mem::take(&mut self.store.tables), std::mem::take(&mut self.store.history));
+        let (tables, history) = (std::mem::take(&mut self.store.tables), std::mem::take(&mut self.store.history));
         let (auto_compact_limit, history_space, watch_detail) =
             (self.leader.auto_compact_limit, self.leader.history_space, self.watch_detail.get());
         *self = Kv { level: self.level, ..Kv::new() };
@@ -421,12 +412,11 @@ impl Realm for Kv {
         let (words, []) = meta.as_chunks::<8>() else { return Err(inconsistent("its counters' size")) };
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
         let mut next_word = || words.next().ok_or_else(|| inconsistent("its counters' size"));
-        self.auth =
-            auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("users and roles"))?;
+        self.auth = auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("users and roles"))?;
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
         self.maintenance = maintenance.ok_or_else(|| inconsistent("alarms and allowance"))?;
-        self.move_state = MoveState::rebuild(&self.store.tables[META])
-            .ok_or_else(|| inconsistent("the record of a move"))?;
+        self.move_state =
+            MoveState::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("the record of a move"))?;
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
         self.store.revision = next_word()?;
         self.store.compacted = next_word()?;
@@ -486,8 +476,7 @@ impl Realm for Kv {
         if self.can_expire_leases() {
             self.timers.expire_due(now, remaining, |lease| expired.push(lease));
         }
-        let renewed_at =
-            |lease| self.lease_record(lease).filter(|_| level > 1).map(|record| record.renewed_at.0);
+        let renewed_at = |lease| self.lease_record(lease).filter(|_| level > 1).map(|record| record.renewed_at.0);
         out.extend(expired.into_iter().map(|lease| {
             let words = [Some(lease), renewed_at(lease)];
             (ops::EXPIRE, words.into_iter().flatten().flat_map(u64::to_le_bytes).collect())

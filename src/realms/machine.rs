@@ -18,9 +18,7 @@ use super::kv::{self, Kv, ReadView};
 use super::register::Registers;
 use super::tree::{self, Tree};
 use super::v2::{self, V2};
-use super::{
-    ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm, precheck, reply,
-};
+use super::{ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm, precheck, reply};
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
 pub const FEATURE_LEVEL: u16 = 4;
@@ -350,13 +348,7 @@ impl Machine {
     }
 
     /// Executes as much of a query as the budget allows. See `Realm::read_step`.
-    pub fn read_step(
-        &self,
-        realm: u8,
-        query: &[u8],
-        budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> Progress {
+    pub fn read_step(&self, realm: u8, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         match self.realm(realm) {
             _ if let Some(command) = precheck::decode_query(realm, query) => {
                 self.precheck(&command, budget, out);
@@ -447,8 +439,7 @@ impl Machine {
                 LoadedPart::History(history) => target.history_mut().map(|slot| *slot = history),
             });
             if installed.is_none() {
-                let reason =
-                    format!("it has a table {table_index} of realm {realm}, which this build does not know");
+                let reason = format!("it has a table {table_index} of realm {realm}, which this build does not know");
                 return Err(InconsistentState { realm: "machine", reason });
             }
         }
@@ -495,8 +486,7 @@ impl Machine {
             for (kind, payload) in commands.drain(..) {
                 // Release 0.2.0 denies `INTERNAL_USER`, so at older levels some members would skip a compaction that the others
                 // apply.
-                let principal =
-                    if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::INTERNAL_USER } else { 0 };
+                let principal = if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::INTERNAL_USER } else { 0 };
                 Envelope { realm: id as u8, kind, principal, ..Envelope::default() }.write(&payload, out);
                 count += 1;
             }

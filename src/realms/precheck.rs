@@ -26,9 +26,7 @@ impl PrecheckResult<'_> {
         match self {
             PrecheckResult::Reply(reply) => out.extend([0].iter().chain(reply)),
             PrecheckResult::Permitted => out.push(1),
-            PrecheckResult::Writer { auth_revision } => {
-                out.extend([2].iter().chain(&auth_revision.to_le_bytes()))
-            }
+            PrecheckResult::Writer { auth_revision } => out.extend([2].iter().chain(&auth_revision.to_le_bytes())),
         }
     }
 
@@ -36,9 +34,7 @@ impl PrecheckResult<'_> {
         match response.split_first()? {
             (0, reply) => Some(PrecheckResult::Reply(reply)),
             (1, _) => Some(PrecheckResult::Permitted),
-            (_, word) => {
-                Some(PrecheckResult::Writer { auth_revision: u64::from_le_bytes(word.try_into().ok()?) })
-            }
+            (_, word) => Some(PrecheckResult::Writer { auth_revision: u64::from_le_bytes(word.try_into().ok()?) }),
         }
     }
 }

@@ -232,9 +232,7 @@ impl Realm for Registers {
     }
 
     fn request_query_leaves(&self, _query: &[u8], prefetch: &mut PrefetchSet) -> bool {
-        self.tables[0]
-            .prefetcher(prefetch)
-            .add_range(ScanRange { from: &[], end: None, reverse: false }, usize::MAX);
+        self.tables[0].prefetcher(prefetch).add_range(ScanRange { from: &[], end: None, reverse: false }, usize::MAX);
         false
     }
 
@@ -262,8 +260,7 @@ mod tests {
     use super::*;
 
     fn run(realm: &mut Registers, session: u64, request: u64, kind: u8, payload: &[u8]) -> Reply {
-        let envelope =
-            Envelope { realm: RealmId::Register as u8, kind, session, request, ..Envelope::default() };
+        let envelope = Envelope { realm: RealmId::Register as u8, kind, session, request, ..Envelope::default() };
         let mut effects = Effects::default();
         let _ = realm.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
         Reply::decode(&effects.reply).unwrap()
@@ -272,24 +269,12 @@ mod tests {
     #[test]
     fn a_resend_gets_the_stored_reply_and_changes_nothing() {
         let mut realm = Registers::new();
-        assert_eq!(
-            run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)),
-            Reply::Done { previous: 0, revision: 1 }
-        );
-        assert_eq!(
-            run(&mut realm, 8, 1, SWAP, &encode_swap(3, 50, 60)),
-            Reply::Done { previous: 50, revision: 2 }
-        );
+        assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Done { previous: 0, revision: 1 });
+        assert_eq!(run(&mut realm, 8, 1, SWAP, &encode_swap(3, 50, 60)), Reply::Done { previous: 50, revision: 2 });
         let digest = realm.table().digest();
-        assert_eq!(
-            run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)),
-            Reply::Done { previous: 0, revision: 1 }
-        );
+        assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Done { previous: 0, revision: 1 });
         assert_eq!(realm.table().digest(), digest);
-        assert_eq!(
-            run(&mut realm, 7, 2, SWAP, &encode_swap(3, 1, 9)),
-            Reply::Done { previous: 60, revision: 2 }
-        );
+        assert_eq!(run(&mut realm, 7, 2, SWAP, &encode_swap(3, 1, 9)), Reply::Done { previous: 60, revision: 2 });
         assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Stale);
         assert_eq!(run(&mut realm, 7, 3, WRITE, b"short"), Reply::Malformed);
         let mut out = Vec::new();

@@ -77,8 +77,7 @@ mod tests {
     fn write(ops: Vec<Op>, sequence: u64) -> Vec<u8> {
         let mut out = Vec::new();
         let origin = quorate_base::Origin(1);
-        let envelope =
-            Envelope { realm: RealmId::Kv as u8, kind: WRITE, origin, sequence, ..Envelope::default() };
+        let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, origin, sequence, ..Envelope::default() };
         envelope.write(&Write { ops }.encode(), &mut out);
         out
     }
@@ -98,9 +97,8 @@ mod tests {
             (vec![delete(), Op::Compact { revision: 1 }, Op::Revoke { lease: 1 }], 0),
         ] {
             let commands = write(ops, 1);
-            let actual = reject_growing_commands(&commands, 0).map_or(0, |rewritten| {
-                Command::decode_all(&rewritten).next().unwrap().envelope.rejected_replies
-            });
+            let actual = reject_growing_commands(&commands, 0)
+                .map_or(0, |rewritten| Command::decode_all(&rewritten).next().unwrap().envelope.rejected_replies);
             assert_eq!(actual, count);
         }
     }

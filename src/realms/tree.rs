@@ -200,9 +200,7 @@ impl Tree {
     pub fn check_invariants(&self) -> Result<(), String> {
         match self.store.ephemeral_owners().find(|(session, _)| self.sessions.get(*session).is_none()) {
             None => Ok(()),
-            Some((session, paths)) => {
-                Err(format!("session {session:x} is over and has {} ephemerals", paths.len()))
-            }
+            Some((session, paths)) => Err(format!("session {session:x} is over and has {} ephemerals", paths.len())),
         }
     }
 
@@ -214,21 +212,9 @@ impl Tree {
 impl Realm for Tree {
     fn supports(&self, kind: u8) -> bool {
         use ops::op::*;
-        const CLIENT_OPS: [i32; 10] = [
-            CREATE,
-            DELETE,
-            SET_DATA,
-            SET_ACL,
-            CHECK,
-            MULTI,
-            CREATE2,
-            CREATE_CONTAINER,
-            CREATE_TTL,
-            RECONFIG,
-        ];
-        INTERNAL_KINDS.contains(&kind)
-            || CLIENT_OPS.contains(&kind.into())
-            || keeper::is_op(ops::opcode_of(kind))
+        const CLIENT_OPS: [i32; 10] =
+            [CREATE, DELETE, SET_DATA, SET_ACL, CHECK, MULTI, CREATE2, CREATE_CONTAINER, CREATE_TTL, RECONFIG];
+        INTERNAL_KINDS.contains(&kind) || CLIENT_OPS.contains(&kind.into()) || keeper::is_op(ops::opcode_of(kind))
     }
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
@@ -290,8 +276,7 @@ impl Realm for Tree {
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let inconsistent = |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
         let tables = &mut self.store.tables;
-        let Some(record) =
-            tables[table::META].get(b"tree").and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
+        let Some(record) = tables[table::META].get(b"tree").and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
         else {
             if tables.iter().all(Table::is_empty) {
                 *self = Tree::new();
@@ -353,8 +338,7 @@ impl Realm for Tree {
     }
 
     fn next_deadline(&self) -> Nanos {
-        let reap =
-            if self.is_leader && !self.store.reapable().is_empty() { self.next_reap_at } else { Nanos::MAX };
+        let reap = if self.is_leader && !self.store.reapable().is_empty() { self.next_reap_at } else { Nanos::MAX };
         if self.config_stale && self.is_leader { Nanos(0) } else { self.sessions.next_deadline().min(reap) }
     }
 }

@@ -116,8 +116,7 @@ impl V2 {
     /// Continues removing a directory.
     fn continue_removal(&mut self) -> Progress {
         let Some(prefix) = &self.removal_prefix else { return Progress::Done };
-        let keys =
-            self.tables[NODES].scan_prefix(prefix).take(REMOVALS_PER_TURN).map(|(key, _)| key.to_vec());
+        let keys = self.tables[NODES].scan_prefix(prefix).take(REMOVALS_PER_TURN).map(|(key, _)| key.to_vec());
         let keys: Vec<_> = keys.collect();
         keys.iter().for_each(|key| self.remove(key));
         if keys.len() == REMOVALS_PER_TURN {
@@ -194,10 +193,8 @@ impl Realm for V2 {
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let expiries =
-            self.tables[EXPIRIES].ascend(Bound::Included(&self.expiry_cursor)).map(|(key, _)| key.to_vec());
-        for expiry_key in expiries.take_while(|expiry_key| change::expiry_time(expiry_key) <= now).take(limit)
-        {
+        let expiries = self.tables[EXPIRIES].ascend(Bound::Included(&self.expiry_cursor)).map(|(key, _)| key.to_vec());
+        for expiry_key in expiries.take_while(|expiry_key| change::expiry_time(expiry_key) <= now).take(limit) {
             self.expiry_cursor = [&expiry_key[..], &[0]].concat();
             out.push((kind::EXPIRE, expiry_key));
         }

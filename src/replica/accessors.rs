@@ -182,9 +182,7 @@ impl Replica {
     /// The match index of each peer. Empty unless this node leads.
     pub fn match_indexes(&self) -> impl Iterator<Item = (MemberId, Index)> {
         let peers = self.peers.iter().filter(|_| self.is_leader());
-        peers.filter_map(|peer| {
-            Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index))
-        })
+        peers.filter_map(|peer| Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index)))
     }
 
     /// Whether a fetched snapshot is replacing the log.

@@ -74,9 +74,7 @@ impl Replica {
         if planted::is(Bug::HearStrangers) {
             return true;
         }
-        if let Some(epoch) =
-            msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_JUMP_MAX))
-        {
+        if let Some(epoch) = msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_JUMP_MAX)) {
             let promised = self.promised();
             return self.reject(now, sender, || {
                 format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
@@ -91,8 +89,7 @@ impl Replica {
             return self.reject_unconfirmed(now, sender, reason);
         }
         let is_vote_request = matches!(msg, Msg::PreVote { .. } | Msg::Vote(_));
-        let is_allowed =
-            |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !is_vote_request);
+        let is_allowed = |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !is_vote_request);
         if matches!(msg, Msg::Membership { .. })
             || is_allowed(self.config().role(sender))
             || is_allowed(self.previous_role(sender))
@@ -112,9 +109,7 @@ impl Replica {
                 | Msg::LeafRequest { .. }
                 | Msg::LeafResponse { .. }
         );
-        if !is_for_clients
-            && !planted::is(Bug::DeafToNewMembers)
-            && self.admit_new_member(now, sender, msg, is_allowed)
+        if !is_for_clients && !planted::is(Bug::DeafToNewMembers) && self.admit_new_member(now, sender, msg, is_allowed)
         {
             return true;
         }
@@ -161,8 +156,7 @@ impl Replica {
     /// The sender's most recent role in the older configurations that are still in effect, back to the last committed one.
     pub(super) fn previous_role(&self, sender: MemberId) -> Option<Role> {
         let first_index = self.log.config_for(self.commit).0;
-        let mut active_configs =
-            self.log.configs().iter().rev().skip(1).take_while(|(index, _)| *index >= first_index);
+        let mut active_configs = self.log.configs().iter().rev().skip(1).take_while(|(index, _)| *index >= first_index);
         active_configs.find_map(|(_, config)| config.role(sender))
     }
 
@@ -170,10 +164,7 @@ impl Replica {
     fn reject(&mut self, now: Nanos, sender: MemberId, reason: impl FnOnce() -> String) -> bool {
         self.stats.outsider_messages += 1;
         if let Some(count) = self.admission.count_rejection(now) {
-            self.effects.push(Effect::Log(format!(
-                "ignoring node {sender}: {} (messages ignored: {count})",
-                reason()
-            )));
+            self.effects.push(Effect::Log(format!("ignoring node {sender}: {} (messages ignored: {count})", reason())));
         }
         false
     }
@@ -201,8 +192,7 @@ impl Replica {
         let confirmations: Vec<bool> =
             self.config().voters().filter(|voter| voter.id != self_id.id).map(confirms_removal).collect();
         let is_confirmed = !self.config().contains(self_id) && local_position.1 <= self.commit
-            || 2 * confirmations.iter().filter(|confirms_removal| **confirms_removal).count()
-                > confirmations.len();
+            || 2 * confirmations.iter().filter(|confirms_removal| **confirms_removal).count() > confirmations.len();
         let was_member = || self.log.configs().iter().any(|(_, config)| config.contains(self_id));
         let is_removed = is_confirmed && (self.admission.removed || was_member());
         if is_removed && !self.admission.removed {
@@ -240,8 +230,7 @@ impl Replica {
         config: &Membership,
     ) {
         let excludes_self = !config.contains(self.member_id());
-        let (role, trusted_config) =
-            (config.role(sender), self.is_active_member(sender).then(|| config.clone()));
+        let (role, trusted_config) = (config.role(sender), self.is_active_member(sender).then(|| config.clone()));
         self.record_advertised_config(
             sender,
             AdvertisedConfig { position, role, config: trusted_config, excludes_self },
@@ -261,9 +250,7 @@ impl Replica {
         {
             let index = position.1;
             self.reject(now, sender, || {
-                format!(
-                    "its configuration at {index} does not include this node; if this node was removed, stop it"
-                )
+                format!("its configuration at {index} does not include this node; if this node was removed, stop it")
             });
         }
     }

@@ -91,8 +91,7 @@ impl Replica {
     /// At the start: a founder has its configuration from the operator.
     pub(super) fn detect_founder(&mut self) {
         let member_id = self.member_id();
-        self.admission.claims.has_joined =
-            self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
+        self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
     }
 
     /// Forgets what the log now records, so that it does not outlast a member's removal.
@@ -101,8 +100,7 @@ impl Replica {
         let is_recorded = |config: &Membership, node: MemberId| {
             config.member(node.id).is_some_and(|member| member.incarnation == node.incarnation)
         };
-        claims.has_joined |=
-            self.log.configs().iter().any(|(_, config)| is_recorded(config, self.member_id()));
+        claims.has_joined |= self.log.configs().iter().any(|(_, config)| is_recorded(config, self.member_id()));
         claims.leader.take_if(|(leader, ..)| claims.has_joined && is_recorded(self.config(), *leader));
         claims.dialled_keys.retain(|(id, address, _)| {
             self.members_without_keys().any(|member| member.id == *id && member.address == *address)
@@ -131,9 +129,7 @@ impl Replica {
         let key = self.incarnations.key(node);
         let is_at_address = |member: &Member| {
             self.admission.claims.dialled_keys.iter().any(|(id, address, dialled_key)| {
-                *id == member.id
-                    && *address == member.address
-                    && (dialled_key.is_none() || *dialled_key == key)
+                *id == member.id && *address == member.address && (dialled_key.is_none() || *dialled_key == key)
             })
         };
         self.active_members()
@@ -154,11 +150,8 @@ impl Replica {
                 );
             }
             self.record_new_leader(sender, msg);
-        } else if !self.has_member_key(sender) && self.is_active_member(sender) && !self.is_new_leader(sender)
-        {
-            return Err(
-                "the node at that member's address has another key, or does not respond; check the address",
-            );
+        } else if !self.has_member_key(sender) && self.is_active_member(sender) && !self.is_new_leader(sender) {
+            return Err("the node at that member's address has another key, or does not respond; check the address");
         }
         Ok(())
     }
@@ -197,18 +190,14 @@ impl Replica {
 
     /// The role that `node` claims in a newer configuration that it has advertised itself.
     pub(super) fn claimed_role(&self, node: MemberId) -> Option<Role> {
-        self.incarnations
-            .advertised(node)
-            .filter(|advertised| advertised.position > self.config_position())?
-            .role
+        self.incarnations.advertised(node).filter(|advertised| advertised.position > self.config_position())?.role
     }
 
     /// The roles of `node` in newer configurations that current members have advertised.
     pub(super) fn confirmed_roles(&self, node: MemberId) -> impl Iterator<Item = Role> {
         self.incarnations.all_advertised().filter_map(move |(sender, advertised)| {
             let member = advertised.config.as_ref()?.member(node.id)?;
-            let has_key =
-                member.key.map_or(!self.verifies_keys(), |key| Some(key) == self.incarnations.key(node));
+            let has_key = member.key.map_or(!self.verifies_keys(), |key| Some(key) == self.incarnations.key(node));
             let is_trusted = advertised.position > self.config_position() && self.is_active_member(sender);
             (is_trusted && member.has_incarnation(node.incarnation) && has_key).then_some(member.role)
         })
@@ -224,10 +213,7 @@ impl Replica {
     ) -> bool {
         let is_data_request = matches!(
             msg,
-            Msg::BatchRequest { .. }
-                | Msg::SnapshotRequest { .. }
-                | Msg::FetchSnapshot { .. }
-                | Msg::FetchDelta { .. }
+            Msg::BatchRequest { .. } | Msg::SnapshotRequest { .. } | Msg::FetchSnapshot { .. } | Msg::FetchDelta { .. }
         );
         let is_admitted = self.confirmed_roles(sender).any(|role| is_allowed(Some(role)))
             || is_allowed(self.claimed_role(sender)) && self.accept_claim(now, sender) && !is_data_request;
@@ -250,8 +236,7 @@ impl Replica {
     fn has_old_voter(&self) -> bool {
         let is_old = |voter: &Member| {
             let node = MemberId { id: voter.id, incarnation: voter.incarnation };
-            (1..CLAIMS_FEATURE_LEVEL).contains(&self.incarnations.max_level(node))
-                && self.has_member_key(node)
+            (1..CLAIMS_FEATURE_LEVEL).contains(&self.incarnations.max_level(node)) && self.has_member_key(node)
         };
         self.feature_level < CLAIMS_FEATURE_LEVEL && self.config().voters().any(is_old)
     }

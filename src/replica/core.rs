@@ -15,8 +15,8 @@ use crate::lease::LeaseContact;
 use crate::log::Log;
 use crate::member::decode_config;
 use crate::parts::{
-    BatchRequests, DiskState, ElectionTimer, FollowerState, ForwardedReads, Promise, Retention, Snapshots,
-    SpaceState, SuperblockState,
+    BatchRequests, DiskState, ElectionTimer, FollowerState, ForwardedReads, Promise, Retention, Snapshots, SpaceState,
+    SuperblockState,
 };
 use crate::peer::Peers;
 use crate::stats::ReplicaStats;
@@ -150,13 +150,9 @@ impl Replica {
             }
         }
         let disk = DiskState::recover(hard_state.base.index, log.last_index(), log.first_missing());
-        let promise = Promise::recover(
-            hard_state.promised,
-            hard_state.vote,
-            log.epoch(log.last_index()).unwrap_or_default(),
-        );
-        let mut superblock =
-            SuperblockState::new(hard_state.incarnation, hard_state.boot, hard_state.config_index);
+        let promise =
+            Promise::recover(hard_state.promised, hard_state.vote, log.epoch(log.last_index()).unwrap_or_default());
+        let mut superblock = SuperblockState::new(hard_state.incarnation, hard_state.boot, hard_state.config_index);
         if !promise.is_durable() {
             superblock.set_dirty();
         }
@@ -256,9 +252,7 @@ impl Replica {
                 self.stats.outsider_messages += 1; // Ignore responses from an incarnation that is in no active configuration.
             }
             Msg::PreVoteResponse { epoch, granted } => self.on_pre_vote_response(now, sender, epoch, granted),
-            Msg::VoteResponse { epoch, granted, report } => {
-                self.on_vote_response(now, sender, epoch, granted, report)
-            }
+            Msg::VoteResponse { epoch, granted, report } => self.on_vote_response(now, sender, epoch, granted, report),
             Msg::Append(append) => self.on_append(now, from, append),
             Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity } => {
                 self.set_peer_lease(from, epoch, lease_ms);
@@ -287,9 +281,7 @@ impl Replica {
             Msg::ShuttingDown => self.on_peer_exited(now, from),
             Msg::TimeoutNow { epoch } => self.on_timeout_now(now, from, epoch),
             Msg::MembershipRequest => self.send_membership(from),
-            Msg::Membership { epoch, index, config } => {
-                self.on_membership(now, sender, (epoch, index), &config)
-            }
+            Msg::Membership { epoch, index, config } => self.on_membership(now, sender, (epoch, index), &config),
             Msg::Forward { .. }
             | Msg::KeepAlives { .. }
             | Msg::Expired { .. }
@@ -399,8 +391,7 @@ impl Replica {
         }
         if let State::Leader(state) = &mut self.state {
             let reads = std::mem::take(&mut state.reads).into_iter().map(|read| (read.from, read.id));
-            let pending_reads: Vec<(MemberId, u64)> =
-                reads.chain(std::mem::take(&mut state.deferred_reads)).collect();
+            let pending_reads: Vec<(MemberId, u64)> = reads.chain(std::mem::take(&mut state.deferred_reads)).collect();
             self.stats.reads_rejected += pending_reads.len() as u64;
             for (_, id) in pending_reads.into_iter().filter(|(from, _)| from.id == self.options.node_id) {
                 self.effects.push(match planted::is(Bug::SkipReadEpoch) {
@@ -461,11 +452,7 @@ impl Replica {
     }
 
     pub(super) fn truncate(&mut self, after: Index) {
-        assert!(
-            after >= self.commit,
-            "a cut must not remove committed batches (commit {}, cut {after})",
-            self.commit
-        );
+        assert!(after >= self.commit, "a cut must not remove committed batches (commit {}, cut {after})", self.commit);
         self.stats.truncations += 1;
         self.log.truncate(after);
         self.disk.begin_truncate(after);

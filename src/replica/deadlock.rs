@@ -51,23 +51,13 @@ impl DataLoss {
 impl Replica {
     /// The reason why no voter can lead, once the alarm has been raised.
     pub fn election_deadlock(&self) -> Option<&str> {
-        self.data_loss
-            .deadlock
-            .as_ref()
-            .filter(|deadlock| deadlock.reported)
-            .map(|deadlock| &deadlock.reason[..])
+        self.data_loss.deadlock.as_ref().filter(|deadlock| deadlock.reported).map(|deadlock| &deadlock.reason[..])
     }
 
     /// The report on this node's own log.
     pub(super) fn log_report(&self) -> LogReport {
         let (first_unknown, torn) = (self.log.first_unknown(), self.log.is_first_torn());
-        LogReport {
-            last_entry: self.last_entry(),
-            first_unknown,
-            torn,
-            stateless: self.is_stateless(),
-            slot: None,
-        }
+        LogReport { last_entry: self.last_entry(), first_unknown, torn, stateless: self.is_stateless(), slot: None }
     }
 
     /// Records a voter's report, replacing any earlier one.
@@ -84,9 +74,10 @@ impl Replica {
         if member.id == self.options.node_id {
             return Some(self.log_report()).filter(|_| member.has_incarnation(self.incarnation()));
         }
-        let responses = ballot.responses.iter().filter(|response| {
-            response.from.id == member.id && member.has_incarnation(response.from.incarnation)
-        });
+        let responses = ballot
+            .responses
+            .iter()
+            .filter(|response| response.from.id == member.id && member.has_incarnation(response.from.incarnation));
         responses.filter_map(|response| response.report).next()
     }
 
@@ -95,16 +86,14 @@ impl Replica {
         if !matches!(self.state, State::Candidate(_)) {
             return;
         }
-        let reports: Vec<_> =
-            self.config().voters().map(|member| (member.id, self.report_of(member))).collect();
+        let reports: Vec<_> = self.config().voters().map(|member| (member.id, self.report_of(member))).collect();
         let received = || reports.iter().filter_map(|(_, report)| report.as_ref());
         let majority = self.config().majority();
         if received().count() < majority {
             return; // A missing quorum is a different problem.
         }
         let is_electable = |report: &LogReport| {
-            report.is_intact()
-                && received().filter(|other| other.last_entry <= report.last_entry).count() >= majority
+            report.is_intact() && received().filter(|other| other.last_entry <= report.last_entry).count() >= majority
         };
         if received().any(is_electable) {
             (self.data_loss.deadlock, self.data_loss.allows_stateless_leader) = (None, false);
@@ -112,8 +101,8 @@ impl Replica {
         }
         // A stateless node must lead if the only node with a state has too short a log to be elected (seed 5100002789).
         let base = self.log.base().index;
-        self.data_loss.allows_stateless_leader = self.is_stateless()
-            && received().any(|report| report.is_intact() && report.last_entry.index >= base);
+        self.data_loss.allows_stateless_leader =
+            self.is_stateless() && received().any(|report| report.is_intact() && report.last_entry.index >= base);
         let details: Vec<String> = reports
             .iter()
             .map(|(id, report)| match report {
@@ -129,9 +118,7 @@ impl Replica {
                 }
                 Some(LogReport { last_entry, .. }) => {
                     let (last, epoch) = (last_entry.index, last_entry.epoch);
-                    format!(
-                        "the log of node {id} ends at batch {last} of epoch {epoch}, behind the other logs"
-                    )
+                    format!("the log of node {id} ends at batch {last} of epoch {epoch}, behind the other logs")
                 }
             })
             .collect();
@@ -149,10 +136,7 @@ impl Replica {
         let grace_period = Nanos(2 * self.options.timing.election_timeout.0);
         match &mut self.data_loss.deadlock {
             Some(deadlock) if deadlock.reason == reason => {
-                if !deadlock.reported
-                    && now.since(deadlock.since) >= grace_period
-                    && !self.rebase_past_lost_slot(now)
-                {
+                if !deadlock.reported && now.since(deadlock.since) >= grace_period && !self.rebase_past_lost_slot(now) {
                     self.data_loss.deadlock.iter_mut().for_each(|deadlock| deadlock.reported = true);
                     self.stats.alarms += 1;
                     self.effects.push(Effect::Alarm(reason));

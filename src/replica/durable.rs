@@ -121,10 +121,8 @@ impl Replica {
             } else {
                 lost_index.expect("checked above").prev()
             };
-            let ids: Vec<NodeId> =
-                self.peers.iter().filter(|peer| peer.connected).map(|peer| peer.id).collect();
-            ids.into_iter()
-                .for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
+            let ids: Vec<NodeId> = self.peers.iter().filter(|peer| peer.connected).map(|peer| peer.id).collect();
+            ids.into_iter().for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
         }
     }
 
@@ -184,9 +182,7 @@ impl Replica {
             let index = batch.index();
             let requesters = self.batch_requests.take(index);
             if self.log.chain(index) == Some(batch.chain()) && !self.log.is_unknown(index) {
-                requesters
-                    .into_iter()
-                    .for_each(|from| self.send(from, Msg::BatchResponse { batch: batch.clone() }));
+                requesters.into_iter().for_each(|from| self.send(from, Msg::BatchResponse { batch: batch.clone() }));
             }
         }
     }

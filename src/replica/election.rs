@@ -78,8 +78,7 @@ impl Replica {
     /// The last entry that this node claims in elections.
     pub fn last_entry(&self) -> LastEntry {
         let mut last_entry = self.log.last_entry(self.promised());
-        let claims_promised_epoch =
-            planted::is(Bug::HistoryBeforeData) && self.follower.verified_index().0 > 0;
+        let claims_promised_epoch = planted::is(Bug::HistoryBeforeData) && self.follower.verified_index().0 > 0;
         if claims_promised_epoch || planted::is(Bug::VoteByPromise) {
             last_entry.epoch = self.promised();
         }
@@ -201,11 +200,7 @@ impl Replica {
 
     pub(super) fn on_pre_vote_response(&mut self, now: Nanos, from: MemberId, epoch: Epoch, granted: bool) {
         let State::PreCandidate(ballot) = &mut self.state else { return };
-        if granted
-            && epoch == ballot.epoch
-            && ballot.grant(from)
-            && self.has_majority()
-            && !self.is_finishing_install()
+        if granted && epoch == ballot.epoch && ballot.grant(from) && self.has_majority() && !self.is_finishing_install()
         {
             self.campaign(now, false);
         }
@@ -251,9 +246,8 @@ impl Replica {
 
     fn maybe_win_election(&mut self, now: Nanos) {
         let self_id = self.member_id();
-        let has_own_vote = |ballot: &Ballot| {
-            ballot.responses.iter().any(|response| response.from == self_id && response.granted)
-        };
+        let has_own_vote =
+            |ballot: &Ballot| ballot.responses.iter().any(|response| response.from == self_id && response.granted);
         // If this node campaigned without a state, it may have learnt since that a voter has one.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
         if matches!(&self.state, State::Candidate(ballot) if !ballot.resolve_only && has_own_vote(ballot))
@@ -276,8 +270,7 @@ impl Replica {
             }
             self.advance_epoch(now, epoch);
         }
-        let is_vote_available =
-            self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
+        let is_vote_available = self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
         let is_leaderless = matches!(self.state, State::Follower { leader: None });
         // The lease may bind this node even in this epoch, if another message of the epoch came first.
         let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
@@ -311,18 +304,14 @@ impl Replica {
         let is_voter = self.config().is_voter(from);
         let lost_index = self.log.first_unknown();
         // A voter whose log ends before the local base cannot rebuild that state either.
-        let lacks_state =
-            self.is_stateless() && (report.stateless || report.last_entry.index < self.log.base().index);
+        let lacks_state = self.is_stateless() && (report.stateless || report.last_entry.index < self.log.base().index);
         let State::Candidate(ballot) = &self.state else { return };
         if epoch != ballot.epoch || !is_voter {
             return;
         }
         self.record_report(now, from, report);
         let State::Candidate(ballot) = &mut self.state else { return };
-        if lacks_state
-            && ballot.resolve_only
-            && !std::mem::replace(&mut ballot.response_mut(from).lacks_state, true)
-        {
+        if lacks_state && ballot.resolve_only && !std::mem::replace(&mut ballot.response_mut(from).lacks_state, true) {
             self.check_lost_state();
         }
         let State::Candidate(ballot) = &mut self.state else { return };

@@ -57,8 +57,7 @@ impl Replica {
     }
 
     pub(super) fn on_append(&mut self, now: Nanos, from: NodeId, append: Append) {
-        let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches } =
-            append;
+        let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches } = append;
         if !self.accept_leader(now, from, epoch) {
             return;
         }
@@ -96,11 +95,8 @@ impl Replica {
             }
         }
         // Only the verified prefix is known to match the leader's log, so cap the commit index there.
-        let verified_index = if planted::is(Bug::CommitUnmatched) {
-            self.log.last_index()
-        } else {
-            self.follower.verified_index()
-        };
+        let verified_index =
+            if planted::is(Bug::CommitUnmatched) { self.log.last_index() } else { self.follower.verified_index() };
         self.advance_commit(commit.min(verified_index));
         if needs_response {
             self.send_append_response();
@@ -188,17 +184,13 @@ impl Replica {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         // Report only up to the first unknown slot, so that the leader resends that batch.
         let verified = self.follower.verified_index();
-        let received =
-            self.log.first_unknown().map_or(verified, |lost_index| lost_index.prev().min(verified));
+        let received = self.log.first_unknown().map_or(verified, |lost_index| lost_index.prev().min(verified));
         let (epoch, read_round) = (self.promised(), self.follower.read_round());
         let durable = if planted::is(Bug::AckReceived) { received } else { self.durable().min(received) };
         let snapshot = self.snapshot_index();
         let lease_ms = self.lease_ms();
         let capacity = self.space.capacity();
-        self.send(
-            leader,
-            Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity },
-        );
+        self.send(leader, Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity });
     }
 
     /// On a follower, acknowledges an advance of the durable index.
@@ -216,12 +208,7 @@ impl Replica {
         let hint_epoch = self.log.epoch(hint).unwrap_or_default();
         self.send(
             leader,
-            Msg::AppendRejected {
-                epoch: self.promised(),
-                read_round: self.follower.read_round(),
-                hint,
-                hint_epoch,
-            },
+            Msg::AppendRejected { epoch: self.promised(), read_round: self.follower.read_round(), hint, hint_epoch },
         );
     }
 }

@@ -64,9 +64,8 @@ impl Hello {
         let start = out.len();
         out.extend_from_slice(HELLO_MAGIC);
         let nonce = self.nonce.or(self.signature.map(|_| [0; NONCE_BYTES]));
-        let length = HELLO_BYTES
-            + nonce.map_or(0, |_| NONCE_BYTES)
-            + self.signature.map_or(0, |_| KeySignature::LENGTH);
+        let length =
+            HELLO_BYTES + nonce.map_or(0, |_| NONCE_BYTES) + self.signature.map_or(0, |_| KeySignature::LENGTH);
         out.extend_from_slice(&(length as u16).to_le_bytes());
         out.extend_from_slice(&[self.from.id.0, self.to.0]);
         out.extend_from_slice(&[0; 4]);
@@ -146,12 +145,7 @@ mod tests {
             cluster: ClusterId(3),
             from: MemberId { id: NodeId(1), incarnation: Incarnation(3) },
             to: NodeId(2),
-            peer_state: PeerState {
-                boot: BootCount(9),
-                promised: Epoch(7),
-                last_index: Index(5),
-                max_level: 3,
-            },
+            peer_state: PeerState { boot: BootCount(9), promised: Epoch(7), last_index: Index(5), max_level: 3 },
             connection_seq: 3,
             address: "10.0.0.1:7400".parse().ok(),
             nonce: None,

@@ -107,12 +107,7 @@ impl Replica {
     }
 
     /// A node has connected, and has proved this key. Returns an error if its messages are refused.
-    pub fn on_hello(
-        &mut self,
-        node: MemberId,
-        peer_state: PeerState,
-        key: Option<Fingerprint>,
-    ) -> Result<(), String> {
+    pub fn on_hello(&mut self, node: MemberId, peer_state: PeerState, key: Option<Fingerprint>) -> Result<(), String> {
         let state = self.incarnation_state(node);
         if state.key != key {
             *state = IncarnationState { key, ..IncarnationState::default() }; // An impostor's values must not count against the member.
@@ -159,8 +154,7 @@ impl Replica {
     /// so it is reset when the peer's incarnation changes.
     pub(super) fn register_sender(&mut self, node: MemberId, msg: &Msg) -> bool {
         let first_index = self.log.config_for(self.commit).0;
-        let mut active_configs =
-            self.log.configs().iter().rev().take_while(|(index, _)| *index >= first_index);
+        let mut active_configs = self.log.configs().iter().rev().take_while(|(index, _)| *index >= first_index);
         let is_member = active_configs.any(|(_, config)| config.contains(node));
         if is_member
             && let Some(peer) = self.peer_mut(node.id)

@@ -127,9 +127,7 @@ impl Replica {
         // Accept a non-leader's offer only while there is no leader, and only if the log continues the snapshot, so that no batch
         // is lost.
         if !is_leader
-            && (self.leader().is_some()
-                || base > self.log.last_index()
-                || !self.log.continues_from(&offer.base))
+            && (self.leader().is_some() || base > self.log.last_index() || !self.log.continues_from(&offer.base))
         {
             return;
         }
@@ -157,8 +155,7 @@ impl Replica {
                 if let Some(local_base) = self.next_base(0, false).filter(|_| base > self.log.last_index()) {
                     self.rebase(now, local_base);
                 }
-                self.effects
-                    .extend((offer.length == DELTA_LENGTH).then_some(Effect::ReceiveDelta(offer.base)));
+                self.effects.extend((offer.length == DELTA_LENGTH).then_some(Effect::ReceiveDelta(offer.base)));
                 self.install = Some(offer);
             }
         }
@@ -169,17 +166,14 @@ impl Replica {
     /// Requests as many parts as may be in flight.
     fn request_parts(&mut self) {
         let epoch = self.promised();
-        let is_ready =
-            |install: &&mut SnapshotInstall| install.length != DELTA_LENGTH || install.since.is_some();
-        let Some(install) =
-            self.install.as_mut().filter(|install| install.phase == Phase::Fetching).filter(is_ready)
+        let is_ready = |install: &&mut SnapshotInstall| install.length != DELTA_LENGTH || install.since.is_some();
+        let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching).filter(is_ready)
         else {
             return;
         };
         let (to, index, since, mut offsets) = (install.from, install.base.index, install.since, Vec::new());
         while install.requested_offset < install.length
-            && (install.requested_offset - install.offset).div_ceil(PART_BYTES as u64)
-                + install.unwritten_parts
+            && (install.requested_offset - install.offset).div_ceil(PART_BYTES as u64) + install.unwritten_parts
                 < PARTS_IN_FLIGHT_MAX
         {
             if !install.out_of_order.contains_key(&install.requested_offset) {
@@ -238,23 +232,16 @@ impl Replica {
         offset: u64,
         bytes: Vec<u8>,
     ) {
-        if epoch == self.promised()
-            && self.leader() == Some(from)
-            && self.follower.dead_leader() != Some(from)
-        {
+        if epoch == self.promised() && self.leader() == Some(from) && self.follower.dead_leader() != Some(from) {
             self.on_leader_contact(now);
         }
         let Some(install) = &mut self.install else { return };
-        let is_current =
-            install.from == from && install.base.index == index && install.phase == Phase::Fetching;
+        let is_current = install.from == from && install.base.index == index && install.phase == Phase::Fetching;
         // Parts start at multiples of their size, and only the last one is shorter.
         let length = install.length.saturating_sub(offset).min(PART_BYTES as u64);
-        let is_expected = offset >= install.offset
-            && offset < install.requested_offset
-            && offset.is_multiple_of(PART_BYTES as u64);
-        if !is_current
-            || !is_expected
-            || install.since.is_none() && (bytes.is_empty() || bytes.len() as u64 != length)
+        let is_expected =
+            offset >= install.offset && offset < install.requested_offset && offset.is_multiple_of(PART_BYTES as u64);
+        if !is_current || !is_expected || install.since.is_none() && (bytes.is_empty() || bytes.len() as u64 != length)
         {
             return;
         }
@@ -282,9 +269,11 @@ impl Replica {
 
     /// The store has read back a fetched snapshot. Returns whether it belongs to the current install.
     pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, verified: bool) -> bool {
-        let Some(install) = self.install.as_mut().filter(|install| {
-            install.base.index == index && (install.phase == Phase::Verifying || !verified)
-        }) else {
+        let Some(install) = self
+            .install
+            .as_mut()
+            .filter(|install| install.base.index == index && (install.phase == Phase::Verifying || !verified))
+        else {
             return false;
         };
         if verified {
@@ -302,8 +291,7 @@ impl Replica {
 
     /// Called when the apply stage has loaded and verified a snapshot. Resets the log, unless the log continues the snapshot.
     pub fn on_snapshot_loaded(&mut self, now: Nanos, base: Base) {
-        let is_loading =
-            |install: &&mut SnapshotInstall| install.phase == Phase::Loading && install.base == base;
+        let is_loading = |install: &&mut SnapshotInstall| install.phase == Phase::Loading && install.base == base;
         let Some(install) = self.install.as_mut().filter(is_loading) else {
             return self.on_local_snapshot_loaded(now, base);
         };
@@ -342,8 +330,7 @@ impl Replica {
             )));
             return;
         }
-        let is_loading =
-            |install: &mut SnapshotInstall| install.base.index == base && install.phase == Phase::Loading;
+        let is_loading = |install: &mut SnapshotInstall| install.base.index == base && install.phase == Phase::Loading;
         if let Some(install) = self.install.take_if(is_loading) {
             self.effects.push(Effect::DiscardSnapshot(base));
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));

@@ -18,10 +18,7 @@ impl Replica {
         let gap = log.first_missing();
         check(gap.is_none_or(|gap| gap > self.durable()), "a lost slot counts as durable")?;
         let hard_state = self.hard_state();
-        check(
-            hard_state.commit <= self.durable().max(base),
-            "the superblock's commit point is ahead of this disk",
-        )?;
+        check(hard_state.commit <= self.durable().max(base), "the superblock's commit point is ahead of this disk")?;
         check(self.follower.verified_index() <= last, "the verified index lies beyond the log")?;
 
         // The promised epoch is never behind the log, and messages are deferred only until it is durable.
@@ -29,10 +26,7 @@ impl Replica {
         let last_epoch = log.epoch(last).unwrap_or_default();
         check(last_epoch <= self.promised(), "the log has a batch of an epoch that was never promised")?;
         let is_durable = self.promise.is_durable();
-        check(
-            self.promise.deferred_count() == 0 || !is_durable,
-            "messages are held although the promise is durable",
-        )?;
+        check(self.promise.deferred_count() == 0 || !is_durable, "messages are held although the promise is durable")?;
 
         // Consecutive configurations differ by at most one voter.
         let is_complete = log.first_unknown().is_none(); // A lost slot may hide a change.
@@ -50,23 +44,15 @@ impl Replica {
                     "the leader's vote for \
                     itself is not durable",
                 )?;
+                check(log.first_unknown().is_none() && !self.disk.is_truncating(), "the leader's log is incomplete")?;
+                check(!self.is_stateless() || self.data_loss.allows_stateless_leader(), "the leader has no state")?;
                 check(
-                    log.first_unknown().is_none() && !self.disk.is_truncating(),
-                    "the leader's log is incomplete",
-                )?;
-                check(
-                    !self.is_stateless() || self.data_loss.allows_stateless_leader(),
-                    "the leader has no state",
-                )?;
-                check(
-                    state.start_index <= last
-                        && log.epoch(state.start_index).is_none_or(|e| e == self.promised()),
+                    state.start_index <= last && log.epoch(state.start_index).is_none_or(|e| e == self.promised()),
                     "the leader's epoch has no opening batch",
                 )?;
                 let is_peer_ahead = self.peers.iter().any(|peer| peer.match_index > last);
                 check(!is_peer_ahead, "a follower has more of this epoch than its leader")?;
-                let is_pending =
-                    |index: &Index| *index > self.commit && log.epoch(*index) == Some(self.promised());
+                let is_pending = |index: &Index| *index > self.commit && log.epoch(*index) == Some(self.promised());
                 let pending_changes = log.configs().iter().filter(|(index, _)| is_pending(index)).count();
                 check(pending_changes <= 1, "a change was proposed while another was not committed")?;
                 let has_early_read = state.reads.iter().any(|read| read.index() < state.start_index);

@@ -21,9 +21,7 @@ impl Replica {
     /// The member keys from all configurations in the log. Older configurations count, because their members may still vote.
     pub fn keys(&self) -> Vec<(MemberId, Fingerprint)> {
         let members = self.log.configs().iter().flat_map(|(_, config)| config.members());
-        let key = |member: &Member| {
-            Some((MemberId { id: member.id, incarnation: member.incarnation }, member.key?))
-        };
+        let key = |member: &Member| Some((MemberId { id: member.id, incarnation: member.incarnation }, member.key?));
         let mut keys: Vec<_> = members.filter_map(key).collect();
         keys.sort();
         keys.dedup();
@@ -37,9 +35,7 @@ impl Replica {
 
     /// On the leader: whether its own key is still to be recorded. Until then a joining node cannot verify it.
     pub(super) fn is_own_key_unrecorded(&self) -> bool {
-        self.config()
-            .member(self.options.node_id)
-            .is_some_and(|member| self.unrecorded_key(member, false).is_some())
+        self.config().member(self.options.node_id).is_some_and(|member| self.unrecorded_key(member, false).is_some())
     }
 
     /// Returns `config` with all known but unrecorded keys added.
@@ -61,17 +57,13 @@ impl Replica {
         let has_incarnation = member.incarnation != Incarnation::UNKNOWN;
         let incarnation = match member.role {
             _ if has_incarnation => member.incarnation,
-            Role::Learner if include_learners && self.is_caught_up(member.id) => {
-                self.incarnation_of(member.id)?
-            }
+            Role::Learner if include_learners && self.is_caught_up(member.id) => self.incarnation_of(member.id)?,
             _ => return None,
         };
         let node = MemberId { id: member.id, incarnation };
         let key = match node == self.member_id() {
             true => self.key,
-            false => {
-                self.incarnations.key(node).filter(|_| !self.verifies_keys() || self.has_member_key(node))
-            }
+            false => self.incarnations.key(node).filter(|_| !self.verifies_keys() || self.has_member_key(node)),
         };
         Some((incarnation, key?))
     }

@@ -143,13 +143,7 @@ impl Replica {
     }
 
     /// Appends a body of commands as the next batch.
-    pub fn propose(
-        &mut self,
-        now: Nanos,
-        wall_ms: u64,
-        body: BatchBuilder,
-        flags: u16,
-    ) -> Result<Index, ProposeError> {
+    pub fn propose(&mut self, now: Nanos, wall_ms: u64, body: BatchBuilder, flags: u16) -> Result<Index, ProposeError> {
         match &self.state {
             State::Leader(_) if self.can_propose() => {}
             State::Leader(_) => return Err(ProposeError::TransferInProgress),
@@ -167,18 +161,9 @@ impl Replica {
 
     /// Proposes a configuration, which takes effect as soon as it is appended. As in Raft's single-server changes, the leader
     /// must have committed a batch of its epoch, and only one change may be pending.
-    pub fn propose_config(
-        &mut self,
-        now: Nanos,
-        wall_ms: u64,
-        config: &Membership,
-    ) -> Result<Index, ProposeError> {
+    pub fn propose_config(&mut self, now: Nanos, wall_ms: u64, config: &Membership) -> Result<Index, ProposeError> {
         if self.leader_epoch().is_none() {
-            return Err(if self.is_leader() {
-                ProposeError::NoCommitInEpoch
-            } else {
-                ProposeError::NotLeader
-            });
+            return Err(if self.is_leader() { ProposeError::NoCommitInEpoch } else { ProposeError::NotLeader });
         }
         if self.log.config_index() > self.commit && !planted::is(Bug::TwoChangesAtOnce) {
             return Err(ProposeError::ChangePending);
@@ -251,17 +236,12 @@ impl Replica {
         match peer.mode {
             ReplicationMode::Probing => peer.stream_after(received),
             ReplicationMode::Snapshot(index) if received >= index => peer.stream_after(received),
-            _ if is_behind
-                && now.since(peer.progress_at) > election_timeout
-                && !planted::is(Bug::NeverResend) =>
-            {
+            _ if is_behind && now.since(peer.progress_at) > election_timeout && !planted::is(Bug::NeverResend) => {
                 peer.progress_at = now;
                 peer.probe_from(received.next());
                 self.stats.resends += 1;
             }
-            ReplicationMode::Streaming => {
-                peer.received = received.min(peer.next_index.prev()).max(peer.received)
-            }
+            ReplicationMode::Streaming => peer.received = received.min(peer.next_index.prev()).max(peer.received),
             ReplicationMode::Snapshot(_) => {}
         }
     }
@@ -364,8 +344,7 @@ impl Replica {
             return self.become_follower(now, None);
         }
         let (durable, commit, last) = (self.durable(), self.commit, self.log.last_index());
-        let is_sending_snapshot =
-            self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
+        let is_sending_snapshot = self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
         // Step down if the followers respond but nothing commits. For example, their logs may be too full for the batches that
         // precede the next snapshot. A new leader may not have those batches and can then make progress.
@@ -374,9 +353,7 @@ impl Replica {
             Some((index, since)) if index == commit => Some((index, since)),
             _ => Some((commit, now)),
         };
-        if state
-            .commit_stalled_since
-            .is_some_and(|(_, since)| now.since(since) > Nanos(8 * timing.election_timeout.0))
+        if state.commit_stalled_since.is_some_and(|(_, since)| now.since(since) > Nanos(8 * timing.election_timeout.0))
         {
             return self.become_follower(now, None);
         }
@@ -394,8 +371,7 @@ impl Replica {
             Some((index, since)) if index == durable || is_lagging => Some((durable, since)),
             _ => Some((durable, now)),
         };
-        let disk_stall =
-            state.disk_behind_since.filter(|(_, since)| now.since(*since) > timing.election_timeout);
+        let disk_stall = state.disk_behind_since.filter(|(_, since)| now.since(*since) > timing.election_timeout);
         // Transfer only to a node whose disk is ahead. If all disks are slow, a transfer does not help.
         if let Some((index, since)) = disk_stall
             && state.transferee.is_none()
@@ -431,14 +407,12 @@ impl Replica {
             let needed_round = state.reads.back().map_or(0, |read| read.read_round);
             let peer = &self.peers[peer_index];
             let heartbeat_due = now.since(peer.sent_at) >= heartbeat || peer.sent_at == Nanos(0);
-            let needs_read_ack =
-                peer.read_round_sent < needed_round && !has_lease && self.is_in_read_quorum(now, peer);
+            let needs_read_ack = peer.read_round_sent < needed_round && !has_lease && self.is_in_read_quorum(now, peer);
             match peer.mode {
                 ReplicationMode::Streaming => {
                     while self.peers[peer_index].next_index <= last
                         && self.send_batches(now, peer_index, heartbeat_due || needs_read_ack)
-                    {
-                    }
+                    {}
                     let peer = &self.peers[peer_index];
                     let has_new_commit = peer.commit_sent < self.commit;
                     if heartbeat_due && peer.sent_at != now
@@ -470,14 +444,11 @@ impl Replica {
         let mut next = peer.next_index;
         while let Some(batch) = self.log.batch(next).or_else(|| peer.prefetched_batch(next)) {
             let length = batch.block().len();
-            let in_flight =
-                (self.log.bytes_between(peer.received, next), (next.0 - peer.received.0) as usize);
+            let in_flight = (self.log.bytes_between(peer.received, next), (next.0 - peer.received.0) as usize);
             let is_window_full = (in_flight.0 > bytes_max || in_flight.1 > count_max) && in_flight.1 > 1;
-            let is_backlogged = self.log.bytes_between(peer.match_index, next)
-                > self.options.unwritten_bytes_max
+            let is_backlogged = self.log.bytes_between(peer.match_index, next) > self.options.unwritten_bytes_max
                 && peer.match_index < next.prev();
-            if is_window_full || is_backlogged || (!batches.is_empty() && bytes + length > MESSAGE_BYTES_MAX)
-            {
+            if is_window_full || is_backlogged || (!batches.is_empty() && bytes + length > MESSAGE_BYTES_MAX) {
                 break;
             }
             bytes += length;
@@ -489,11 +460,7 @@ impl Replica {
             if next <= self.log.last_index() && !is_cached && !peer.fetching {
                 let request_id = u64::from(peer.id.0);
                 self.peers[peer_index].fetching = true;
-                self.effects.push(Effect::Store(StoreIn::Fetch {
-                    request_id,
-                    from: next,
-                    bytes: MESSAGE_BYTES_MAX,
-                }));
+                self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: next, bytes: MESSAGE_BYTES_MAX }));
             }
             return false;
         }
@@ -532,16 +499,7 @@ impl Replica {
         let (recyclable, min_match) = (self.recyclable(), self.min_match());
         self.send(
             to,
-            Msg::Append(Append {
-                epoch,
-                read_round,
-                commit,
-                prev,
-                recyclable,
-                min_match,
-                needs_response,
-                batches,
-            }),
+            Msg::Append(Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches }),
         );
         let peer = &mut self.peers[peer_index];
         peer.sent_at = now;
@@ -557,8 +515,7 @@ impl Replica {
         let Some((transferee, deadline)) = state.transferee else { return };
         if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last && peer.connected) {
             // Clear the target so that `TimeoutNow` is sent only once. If the transfer fails, the leader resumes at `deadline`.
-            state.transferee =
-                Some((NodeId(0), deadline.min(now.plus(self.options.timing.election_timeout))));
+            state.transferee = Some((NodeId(0), deadline.min(now.plus(self.options.timing.election_timeout))));
             self.end_lease(true); // Followers ignore the lease when they vote for the transferee.
             self.send(transferee, Msg::TimeoutNow { epoch });
         }

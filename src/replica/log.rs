@@ -88,9 +88,8 @@ impl Log {
 
     /// How many of the last batches, at most `max_count`, fit into `bytes`.
     pub fn tail_len_within(&self, max_count: u64, bytes: u64) -> u64 {
-        let fits = |count: u64| {
-            self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64 <= bytes
-        };
+        let fits =
+            |count: u64| self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64 <= bytes;
         let (mut low, mut high) = (0, max_count.min(self.slots.len() as u64));
         if fits(high) {
             return high;
@@ -129,8 +128,7 @@ impl Log {
     /// Disk space of the batches above `index`: bodies and frames.
     pub fn bytes_above(&self, index: Index) -> u64 {
         let count = self.last_index().0.saturating_sub(index.0) as usize;
-        let length =
-            |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
+        let length = |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
         self.slots.iter().rev().take(count).map(|slot| (length(slot) + PAGE) as u64).sum()
     }
 
@@ -184,8 +182,7 @@ impl Log {
         self.unknown.split_off(&after.next());
         self.torn.split_off(&after.next());
         self.repairing.split_off(&after.next());
-        self.configs
-            .retain(|&(config_index, _)| config_index <= after || planted::is(Bug::KeepTruncatedConfig));
+        self.configs.retain(|&(config_index, _)| config_index <= after || planted::is(Bug::KeepTruncatedConfig));
         assert!(!self.configs.is_empty(), "the base's configuration is never cut");
         self.evicted_index = self.evicted_index.min(after);
     }
@@ -205,8 +202,7 @@ impl Log {
         self.unknown = self.unknown.split_off(&base.index.next());
         self.torn = self.torn.split_off(&base.index.next());
         self.repairing = self.repairing.split_off(&base.index.next());
-        let base_config =
-            self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
+        let base_config = self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
         self.configs.drain(..base_config);
         self.evicted_index = self.evicted_index.max(base.index);
     }

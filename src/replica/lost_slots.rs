@@ -13,24 +13,14 @@ use crate::report::SlotReport;
 impl Replica {
     /// Handles a voter's batch for the lost slot that cannot be verified locally. `copy` is `None` if the batch provably differs,
     /// which means that the voter lacks the lost batch.
-    pub(super) fn on_unverified_copy(
-        &mut self,
-        now: Nanos,
-        from: MemberId,
-        lost_index: Index,
-        copy: Option<Batch>,
-    ) {
+    pub(super) fn on_unverified_copy(&mut self, now: Nanos, from: MemberId, lost_index: Index, copy: Option<Batch>) {
         let State::Candidate(ballot) = &mut self.state else { return };
         let is_newer = copy.as_ref().is_some_and(|batch| batch.header().epoch >= ballot.epoch);
         let is_requested = ballot.lost_index == Some(lost_index);
         let response = ballot.response_mut(from);
         // A voter that has unknown slots itself may claim a better log than it has.
         let is_reliable = response.report.is_some_and(|report| report.first_unknown.is_none());
-        if !is_requested
-            || response.slot != Some(SlotReport::Present)
-            || is_newer
-            || copy.is_some() && !is_reliable
-        {
+        if !is_requested || response.slot != Some(SlotReport::Present) || is_newer || copy.is_some() && !is_reliable {
             return;
         }
         if copy.is_none() {
@@ -58,10 +48,8 @@ impl Replica {
         let config = self.config();
         let is_conclusive =
             |response: &VoterResponse| response.slot == Some(SlotReport::Absent) || response.copy.is_some();
-        let conclusive = ballot
-            .responses
-            .iter()
-            .filter(|response| is_conclusive(response) && config.is_voter(response.from));
+        let conclusive =
+            ballot.responses.iter().filter(|response| is_conclusive(response) && config.is_voter(response.from));
         if conclusive.count() >= config.nack_quorum() {
             return self.resolve_unknown_slot(now, lost_index);
         }
@@ -72,10 +60,8 @@ impl Replica {
         let has_no_unsent_copy = |response: &VoterResponse| {
             is_conclusive(response) || !matches!(response.slot, None | Some(SlotReport::Present))
         };
-        let is_self =
-            |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
-        let has_responded =
-            |member: &Member| is_self(member) || ballot.has_response(member, has_no_unsent_copy);
+        let is_self = |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
+        let has_responded = |member: &Member| is_self(member) || ballot.has_response(member, has_no_unsent_copy);
         let no_copy_exists = ballot.responses.iter().all(|response| response.copy.is_none());
         // The superblock stores only one configuration. If the lost batch introduced it, the earlier voters are unknown.
         let knows_voters = first_index < lost_index;
@@ -88,9 +74,7 @@ impl Replica {
             }
             return;
         }
-        if is_locally_torn
-            && !ballot.responses.iter().any(|response| response.slot == Some(SlotReport::Damaged))
-        {
+        if is_locally_torn && !ballot.responses.iter().any(|response| response.slot == Some(SlotReport::Damaged)) {
             self.resolve_unknown_slot(now, lost_index);
         } else if no_copy_exists && self.is_loss_persistent(now, lost_index) {
             self.effects.push(Effect::Halt(format!(
@@ -138,8 +122,7 @@ impl Replica {
         let first_index = self.log.config_for(base).0;
         let active_configs = self.log.configs().iter().filter(|(index, _)| *index >= first_index);
         let self_id = self.member_id();
-        let is_self =
-            |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
+        let is_self = |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
         let lacks_state =
             |member: &Member| is_self(member) || ballot.has_response(member, |response| response.lacks_state);
         // Learners get no vote requests. A learner that has the snapshot offers it when it is needed.

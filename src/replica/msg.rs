@@ -286,17 +286,14 @@ impl Msg {
             }
             Msg::VoteResponse { epoch, granted, report } => {
                 w.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(report.last_entry);
-                w.u64(report.first_unknown.map_or(0, |index| index.0))
-                    .u8(report.torn as u8)
-                    .u8(report.stateless as u8);
+                w.u64(report.first_unknown.map_or(0, |index| index.0)).u8(report.torn as u8).u8(report.stateless as u8);
                 report.slot.iter().for_each(|(index, slot_report)| {
                     w.u64(index.0).u8(*slot_report as u8);
                 });
                 w
             }
             Msg::Append(append) => {
-                let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, .. } =
-                    append;
+                let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, .. } = append;
                 batches = &append.batches;
                 w.u8(5).u64(epoch.0).u64(*read_round).u64(commit.0).u64(prev.index.0).u64(prev.epoch.0);
                 w.u128(prev.chain.0).u64(recyclable.0).u64(min_match.0).u8(*needs_response as u8)
@@ -388,8 +385,7 @@ impl Msg {
         let length = u32::from_le_bytes(prefix[..4].try_into().unwrap()) as usize;
         // The length has its own checksum. A corrupt length would otherwise stall the link while the receiver waits for megabytes
         // of data.
-        let is_length_valid =
-            checksum::crc32c(&prefix[..4]) == u32::from_le_bytes(prefix[4..].try_into().unwrap());
+        let is_length_valid = checksum::crc32c(&prefix[..4]) == u32::from_le_bytes(prefix[4..].try_into().unwrap());
         if !is_length_valid || !(9..=FRAME_MAX).contains(&length) {
             return Err("a peer frame has an invalid length");
         }
@@ -458,12 +454,8 @@ impl Msg {
             },
             8 => {
                 let (epoch, is_leader) = (r.epoch()?, r.bool()?);
-                let base = Base {
-                    index: r.index()?,
-                    epoch: r.epoch()?,
-                    chain: Chain(r.u128()?),
-                    ticks: Nanos(r.u64()?),
-                };
+                let base =
+                    Base { index: r.index()?, epoch: r.epoch()?, chain: Chain(r.u128()?), ticks: Nanos(r.u64()?) };
                 let (length, config_index) = (r.u64()?, r.index()?);
                 Msg::SnapshotOffer {
                     epoch,
@@ -475,12 +467,7 @@ impl Msg {
                 }
             }
             9 => Msg::FetchSnapshot { epoch: r.epoch()?, index: r.index()?, offset: r.u64()? },
-            10 => Msg::SnapshotPart {
-                epoch: r.epoch()?,
-                index: r.index()?,
-                offset: r.u64()?,
-                bytes: r.bytes()?,
-            },
+            10 => Msg::SnapshotPart { epoch: r.epoch()?, index: r.index()?, offset: r.u64()?, bytes: r.bytes()? },
             11 => Msg::BatchRequest { index: r.index()? },
             12 => Msg::BatchResponse { batch: batches.pop()? },
             13 => Msg::ReadIndex { epoch: r.epoch()?, id: r.u64()? },
@@ -499,16 +486,10 @@ impl Msg {
             20 => Msg::ShuttingDown,
             22 => Msg::SnapshotRequest { epoch: r.epoch()?, above: r.index()? },
             21 => Msg::HeartbeatResponse { epoch: r.epoch()?, read_round: r.u64()?, lease_ms: r.u32()? },
-            23 => Msg::Membership {
-                epoch: r.epoch()?,
-                index: r.index()?,
-                config: Membership::decode(&mut r.0)?,
-            },
+            23 => Msg::Membership { epoch: r.epoch()?, index: r.index()?, config: Membership::decode(&mut r.0)? },
             24 => Msg::MemberChange { id: r.u64()?, change: MemberChange::decode(&r.bytes()?)? },
             25 => Msg::MemberChangeResult { id: r.u64()?, verdict: Verdict::from_byte(r.u8()?)? },
-            26 => {
-                Msg::FetchDelta { epoch: r.epoch()?, index: r.index()?, since: r.index()?, offset: r.u64()? }
-            }
+            26 => Msg::FetchDelta { epoch: r.epoch()?, index: r.index()?, since: r.index()?, offset: r.u64()? },
             27 => Msg::LeafRequest { offset: r.u64()?, request: r.bytes()? },
             28 => Msg::LeafResponse { offset: r.u64()?, bytes: r.bytes()? },
             29 => Msg::MembershipRequest,
@@ -525,13 +506,11 @@ fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
             return Err("a peer frame has too many batches");
         }
         let header = BatchHeader::decode(bytes).map_err(|_| "a batch from a peer has an invalid header")?;
-        let Some((batch, rest)) = bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES))
-        else {
+        let Some((batch, rest)) = bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES)) else {
             return Err("a batch from a peer is truncated");
         };
         // This is the follower's only copy of the batch, from the socket buffer into aligned pages.
-        let batch =
-            Batch::from_block(Block::from_slice(batch)).map_err(|_| "a batch from a peer is damaged")?;
+        let batch = Batch::from_block(Block::from_slice(batch)).map_err(|_| "a batch from a peer is damaged")?;
         batches.push(batch);
         bytes = rest;
     }

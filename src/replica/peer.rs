@@ -168,9 +168,7 @@ impl Peer {
 
     /// Whether the peer is a suitable transferee. A transfer to a node that first needs a snapshot would only delay writes.
     pub fn can_lead(&self) -> bool {
-        self.connected
-            && self.needs_snapshot_countdown == 0
-            && !matches!(self.mode, ReplicationMode::Snapshot(_))
+        self.connected && self.needs_snapshot_countdown == 0 && !matches!(self.mode, ReplicationMode::Snapshot(_))
     }
 
     /// Switches to streaming, because the peer's log matches up to `received`.
@@ -209,12 +207,7 @@ impl Peers {
         for &id in ids {
             if !self.list.iter().any(|peer| peer.id == id) {
                 let connected = self.links.contains(&id);
-                self.list.push(Peer {
-                    connected,
-                    received: last,
-                    next_index: last.next(),
-                    ..Peer::new(id, now)
-                });
+                self.list.push(Peer { connected, received: last, next_index: last.next(), ..Peer::new(id, now) });
             }
         }
         self.list.sort_by_key(|peer| peer.id);
@@ -282,8 +275,7 @@ impl Replica {
     /// Updates the list of peers when the configurations in force change.
     pub(super) fn update_peers(&mut self, now: Nanos) {
         let (committed, newest) = (self.log.config_for(self.commit).0, self.log.config_index());
-        let version =
-            Some((committed, newest, self.stats.installs, self.admission.newest_advertised_index()));
+        let version = Some((committed, newest, self.stats.installs, self.admission.newest_advertised_index()));
         if self.peers.config_version == version {
             return;
         }

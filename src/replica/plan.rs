@@ -1,9 +1,7 @@
 //! Multi-step membership changes. A *plan* is stored in the configuration. Each configuration entry applies one step and carries
 //! the remaining steps, so any later leader can continue the plan.
 
-use quorate_base::{
-    Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step,
-};
+use quorate_base::{Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step};
 
 use crate::ProposeError;
 use crate::core::Replica;
@@ -22,14 +20,12 @@ fn apply_step(
             let is_same_incarnation =
                 |old: &&Member| *incarnation != Incarnation::UNKNOWN && old.incarnation == *incarnation;
             let key = config.member(*id).filter(is_same_incarnation).and_then(|old| old.key);
-            config
-                .with_member(Member { key, ..Member::new(*id, *incarnation, Role::Learner, address.clone()) })
+            config.with_member(Member { key, ..Member::new(*id, *incarnation, Role::Learner, address.clone()) })
         }
         Step::Promote { id } => {
             let member = config.member(*id).ok_or(ProposeError::MemberNotReady)?;
             let incarnation = incarnation_of(*id).ok_or(ProposeError::MemberNotReady)?;
-            let incarnation =
-                if member.has_incarnation(incarnation) { incarnation } else { member.incarnation };
+            let incarnation = if member.has_incarnation(incarnation) { incarnation } else { member.incarnation };
             config.with_member(Member { incarnation, role: Role::Voter, ..member.clone() })
         }
         Step::Remove { id } => config.without_member(*id),
@@ -77,8 +73,7 @@ impl Replica {
             }
             // A removal must leave an active quorum. After a promotion, that cannot be checked in advance.
             can_check_quorum &= !matches!(step, Step::Promote { .. });
-            if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next)
-            {
+            if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next) {
                 return Err(ProposeError::WouldLoseQuorum);
             }
             config = next;
@@ -105,9 +100,7 @@ impl Replica {
             && let Ok(config) = self.next_config(self.config().plan.clone())
         {
             let _ = self.propose_config(now, wall_ms, &config);
-        } else if self.config().plan.steps.is_empty() && self.has_unrecorded_keys()
-            || self.is_own_key_unrecorded()
-        {
+        } else if self.config().plan.steps.is_empty() && self.has_unrecorded_keys() || self.is_own_key_unrecorded() {
             let config = self.with_keys(self.config().clone(), true);
             let _ = self.propose_config(now, wall_ms, &config);
         }
@@ -141,15 +134,14 @@ impl Replica {
     /// The progress of the plan that started at `start_index`, according to the local commit index.
     pub fn plan_progress(&self, start_index: Index) -> PlanProgress {
         let commit = self.commit();
-        let committed_plans = || {
-            self.log().configs().iter().filter(|(index, _)| *index <= commit).map(|(_, config)| &config.plan)
-        };
+        let committed_plans =
+            || self.log().configs().iter().filter(|(index, _)| *index <= commit).map(|(_, config)| &config.plan);
         if committed_plans().any(|plan| plan.start_index == start_index && plan.steps.is_empty()) {
             return PlanProgress::Done;
         }
         let is_in_log = self.log().configs().iter().any(|(_, config)| config.plan.start_index == start_index);
-        let is_replaced = committed_plans().any(|plan| plan.start_index > start_index)
-            || (commit >= start_index && !is_in_log);
+        let is_replaced =
+            committed_plans().any(|plan| plan.start_index > start_index) || (commit >= start_index && !is_in_log);
         if is_replaced {
             PlanProgress::Replaced
         } else if commit >= start_index {

@@ -61,13 +61,7 @@ impl Replica {
         if !planted::is(Bug::CountEarlyProbes) {
             state.next_read_round();
         }
-        state.reads.push_back(PendingRead {
-            from,
-            id,
-            read_round: state.read_round,
-            index: commit,
-            received_at: now,
-        });
+        state.reads.push_back(PendingRead { from, id, read_round: state.read_round, index: commit, received_at: now });
     }
 
     /// Whether pending reads need a response from `peer`. The leader first contacts only the fastest majority, because every
@@ -87,8 +81,7 @@ impl Replica {
     pub(super) fn reads_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         let (Some(first), Some(last)) = (state.reads.front(), state.reads.back()) else { return Nanos::MAX };
-        let sent_to_all =
-            self.peers.iter().all(|peer| !peer.connected || peer.read_round_sent >= last.read_round);
+        let sent_to_all = self.peers.iter().all(|peer| !peer.connected || peer.read_round_sent >= last.read_round);
         if sent_to_all || self.has_lease(last.received_at) {
             Nanos::MAX
         } else {
@@ -116,8 +109,7 @@ impl Replica {
             return;
         }
         let (mut reads, node_id) = (std::mem::take(&mut state.reads), self.options.node_id);
-        let confirmed_round =
-            |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
+        let confirmed_round = |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
         let (mut ready, mut lease_reads) = (Vec::new(), 0);
         let mut requester = (self.member_id(), confirmed_round(self.member_id()));
         reads.retain(|read| {
@@ -126,8 +118,7 @@ impl Replica {
             }
             // The lease applies only if `now` was taken after the read arrived.
             let has_lease = has_lease && now > read.received_at;
-            let is_confirmed =
-                read.read_round <= requester.1 || has_lease || planted::is(Bug::ReadWithoutQuorum);
+            let is_confirmed = read.read_round <= requester.1 || has_lease || planted::is(Bug::ReadWithoutQuorum);
             lease_reads += has_lease as u64;
             if is_confirmed {
                 ready.push(*read);

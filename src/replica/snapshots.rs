@@ -15,9 +15,7 @@ impl Replica {
     /// Called when this node starts writing a snapshot. Abandons any fetch of the same snapshot, which would use the same file.
     pub fn on_snapshot_started(&mut self, index: Index) {
         self.snapshots.on_saving(index);
-        if !self.is_resetting_log()
-            && self.install.as_ref().is_some_and(|install| install.base.index == index)
-        {
+        if !self.is_resetting_log() && self.install.as_ref().is_some_and(|install| install.base.index == index) {
             self.abandon_install();
         }
     }
@@ -89,9 +87,7 @@ impl Replica {
     pub(super) fn track_fetches(&mut self, now: Nanos) {
         let timeout = Nanos(FETCH_TIMEOUTS * self.options.timing.election_timeout.0);
         let active_fetch = |peer: &Peer| match peer.mode {
-            ReplicationMode::Snapshot(index) if peer.connected && now.since(peer.progress_at) < timeout => {
-                Some(index)
-            }
+            ReplicationMode::Snapshot(index) if peer.connected && now.since(peer.progress_at) < timeout => Some(index),
             _ => None,
         };
         self.retention.set_snapshot_in_transfer(self.peers.iter().filter_map(active_fetch).min());
@@ -152,10 +148,7 @@ impl Replica {
         let retained = [Some(index), Some(self.log.base().index), install_index];
         let obsolete = self.snapshots.take_leftovers();
         self.effects.extend(
-            obsolete
-                .into_iter()
-                .filter(|&obsolete| !retained.contains(&Some(obsolete)))
-                .map(Effect::RemoveSnapshot),
+            obsolete.into_iter().filter(|&obsolete| !retained.contains(&Some(obsolete))).map(Effect::RemoveSnapshot),
         );
     }
 
@@ -185,8 +178,7 @@ impl Replica {
                 && is_committed(index)
         };
         // A lost membership change must come from a peer, either as the batch or in a snapshot offer.
-        let base =
-            self.snapshots.newest(|base| is_eligible(base.index) && !self.log.may_hide_config(base.index))?;
+        let base = self.snapshots.newest(|base| is_eligible(base.index) && !self.log.may_hide_config(base.index))?;
         (base.index > self.log.base().index && self.install.is_none()).then_some(base)
     }
 
@@ -216,8 +208,7 @@ impl Replica {
     /// Offers a snapshot to a follower that needs batches that are no longer in the log.
     pub(super) fn offer_snapshot(&mut self, now: Nanos, peer_index: usize) {
         let (base, up_to) = (self.log.base(), self.quorum_snapshot_index(Some(self.peers[peer_index].id)));
-        let newest =
-            self.snapshots.newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
+        let newest = self.snapshots.newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
         let base = newest.unwrap_or(base);
         self.peers[peer_index].begin_snapshot(base.index, now);
         self.send_snapshot_offer(self.peers[peer_index].id, base);
@@ -231,12 +222,10 @@ impl Replica {
         if self.is_leader() {
             self.snapshots.request();
         }
-        let transferee =
-            self.peers.iter().filter(|peer| peer.connected && peer.snapshot >= self.log.base().index);
+        let transferee = self.peers.iter().filter(|peer| peer.connected && peer.snapshot >= self.log.base().index);
         if self.is_leader()
             && index == self.log.base().index
-            && let Some(transferee) =
-                transferee.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
+            && let Some(transferee) = transferee.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
         {
             self.effects.push(Effect::Log(format!(
                 "the snapshot at {index} cannot be read for a peer; transferring leadership to node {transferee}, which has one"
@@ -258,9 +247,7 @@ impl Replica {
         if self.leader().is_none() {
             let safe_index = self.retention.recyclable().max(self.log.base().index);
             let is_eligible = |snapshot: &Base| {
-                snapshot.index <= safe_index
-                    && snapshot.index > above
-                    && !self.log.may_hide_config(snapshot.index)
+                snapshot.index <= safe_index && snapshot.index > above && !self.log.may_hide_config(snapshot.index)
             };
             if let Some(base) = self.snapshots.newest(is_eligible) {
                 self.send_snapshot_offer(from, base);

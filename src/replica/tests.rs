@@ -66,13 +66,7 @@ impl Cluster {
             .collect();
     }
 
-    fn new_replica(
-        &self,
-        node_id: NodeId,
-        incarnation: Incarnation,
-        config: Membership,
-        count: u8,
-    ) -> Replica {
+    fn new_replica(&self, node_id: NodeId, incarnation: Incarnation, config: Membership, count: u8) -> Replica {
         let options = Options {
             node_id,
             cluster: ClusterId(7),
@@ -123,9 +117,7 @@ impl Cluster {
                 }
                 let node = &mut self.nodes[index];
                 match effect {
-                    Effect::Send { to, msg }
-                        if !self.isolated.contains(&node_id) && !self.isolated.contains(&to) =>
-                    {
+                    Effect::Send { to, msg } if !self.isolated.contains(&node_id) && !self.isolated.contains(&to) => {
                         let mut bytes = Vec::new();
                         msg.encode(&mut bytes);
                         let msg = Msg::decode(&mut &bytes[..]).unwrap().unwrap();
@@ -136,11 +128,7 @@ impl Cluster {
                     Effect::Store(StoreIn::Append { .. }) if self.stalled_disk == Some(node_id) => {}
                     Effect::Store(StoreIn::Append { batch, .. }) => node.on_durable(self.now, batch.index()),
                     Effect::Store(StoreIn::SaveHardState(hard_state)) if self.superblock_delay > Nanos(0) => {
-                        self.pending_hard_states.push((
-                            self.now.plus(self.superblock_delay),
-                            node_id,
-                            hard_state,
-                        ));
+                        self.pending_hard_states.push((self.now.plus(self.superblock_delay), node_id, hard_state));
                     }
                     Effect::Store(StoreIn::SaveHardState(hard_state)) => {
                         node.on_hard_state_saved(self.now, &hard_state)
@@ -166,9 +154,7 @@ impl Cluster {
                 }
             }
         }
-        self.nodes
-            .iter()
-            .for_each(|node| assert_eq!(node.check_invariants(), Ok(()), "node {}", node.node_id()));
+        self.nodes.iter().for_each(|node| assert_eq!(node.check_invariants(), Ok(()), "node {}", node.node_id()));
         busy
     }
 
@@ -193,8 +179,7 @@ impl Cluster {
     }
 
     fn leader(&self) -> NodeId {
-        let is_leader =
-            |node: &&Replica| node.leader_epoch().is_some() && !self.isolated.contains(&node.node_id());
+        let is_leader = |node: &&Replica| node.leader_epoch().is_some() && !self.isolated.contains(&node.node_id());
         let leaders: Vec<_> = self.nodes.iter().filter(is_leader).map(Replica::node_id).collect();
         assert_eq!(leaders.len(), 1, "exactly one connected node leads");
         leaders[0]

@@ -191,8 +191,7 @@ mod tests {
         let (mut response_tx, response_rx) = channel(4);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let source: MetricsSource =
-            Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
+        let source: MetricsSource = Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
         let downloads = Arc::new(());
         let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
         let (permissions, rejected) =
@@ -207,8 +206,7 @@ mod tests {
             (RefCell::new(LatencyTrackers::new(Vec::new(), Vec::new())), RefCell::new(Some(mailbox)));
         let data = tempfile::tempdir().unwrap();
         let token = token::Token::create(data.path(), admin_address);
-        let request_tail =
-            format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
+        let request_tail = format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
         let backend = Backend {
             token,
             node_client,
@@ -245,8 +243,7 @@ mod tests {
                     continue;
                 };
                 let config = Membership::new(vec![member.clone()]);
-                let status =
-                    Status { leader: Some(NodeId(2)), commit: Index(5), config, ..Status::default() };
+                let status = Status { leader: Some(NodeId(2)), commit: Index(5), config, ..Status::default() };
                 let reply = match request {
                     AdminRequest::Status => AdminResponse::Status(Box::new(status)),
                     _ => AdminResponse::Rejected("not the leader".into()),
@@ -257,10 +254,7 @@ mod tests {
         let pipelined = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
         let responses = get(address, &pipelined);
         assert!(responses.contains("\"leader\":2") && responses.contains("\"commit\":5"), "{responses}");
-        assert!(
-            responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"),
-            "{responses}"
-        );
+        assert!(responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"), "{responses}");
         let rejected = get(address, &format!("POST /transfer?to=3 {request_tail}"));
         assert!(rejected.starts_with("HTTP/1.1 409 ") && rejected.contains("not the leader"), "{rejected}");
         let active_downloads = vec![downloads; download::CONCURRENT_MAX];
@@ -275,8 +269,7 @@ mod tests {
             let incoming = AdminQuery { signer: None, remote_ip: None, page: page.into() };
             peers.requests.send((ConnId { slot: 1, generation: 1 }, incoming));
             let reply = std::iter::repeat_with(|| peers.responses.try_recv());
-            let reply =
-                reply.inspect(|_| std::thread::sleep(Duration::from_millis(1))).flatten().next().unwrap();
+            let reply = reply.inspect(|_| std::thread::sleep(Duration::from_millis(1))).flatten().next().unwrap();
             String::from_utf8(reply.1).unwrap()
         };
         std::thread::sleep(Duration::from_millis(50)); // Wait until the cached status expires.

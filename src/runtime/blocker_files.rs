@@ -20,10 +20,7 @@ pub fn create(dir: &Path) {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o400).open(dir.join(name));
         match file.and_then(|mut file| file.write_all(FILE_CONTENT)) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                tracing::warn!(
-                    "cannot write {name} in {}, which keeps other servers out: {error}",
-                    dir.display()
-                );
+                tracing::warn!("cannot write {name} in {}, which keeps other servers out: {error}", dir.display());
             }
             _ => {}
         }

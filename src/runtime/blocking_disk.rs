@@ -93,9 +93,7 @@ impl PageReader for DataDir {
     /// Re-executes the binary. The process keeps its pid, so a supervisor does not notice. For peers and for recovery, the
     /// restart is equivalent to a crash.
     fn restart(&self, reason: &str) {
-        tracing::error!(
-            "{reason}; starting again, to load an older checkpoint or to fetch the state from a peer"
-        );
+        tracing::error!("{reason}; starting again, to load an older checkpoint or to fetch the state from a peer");
         crate::threads::unpin();
         let failure = crate::memory::reexec_command().env(LOAD_ALL_ENV, "1").exec();
         tracing::error!(
@@ -138,11 +136,7 @@ mod tests {
         let mut contents = vec![1; 3 << 20];
         disk.read(File::Segment(3), 0, &mut contents).unwrap();
         let (before, rest) = contents.split_at((1 << 20) - 4096);
-        assert!(
-            before.iter().all(|&b| b == 0)
-                && rest[..5000] == [9; 5000]
-                && rest[5000..].iter().all(|&b| b == 0)
-        );
+        assert!(before.iter().all(|&b| b == 0) && rest[..5000] == [9; 5000] && rest[5000..].iter().all(|&b| b == 0));
         assert!(!path.join("segment-00004.new").exists());
     }
 
@@ -163,8 +157,6 @@ mod tests {
         let mut read_only = FileDisk::new(Arc::new(DataDir::open_read_only(temp_dir.path()).unwrap()));
         assert_eq!(read_only.files().unwrap(), [(File::Segment(0), 8192)]);
         assert!(read_only.write(File::Segment(0), 0, &Block::from_slice(&[1])).is_err());
-        assert!(
-            read_only.remove(File::Segment(0)).is_err() && read_only.create(File::Superblock, 4096).is_err()
-        );
+        assert!(read_only.remove(File::Segment(0)).is_err() && read_only.create(File::Superblock, 4096).is_err());
     }
 }

@@ -33,8 +33,7 @@ fn available_memory(read: impl Fn(&Path) -> Option<String>) -> u64 {
         };
         // The limits of all ancestor cgroups apply too. The file of an unlimited cgroup contains "max".
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let limit =
-                read(&Path::new(mount).join(group).join(file)).and_then(|text| text.trim().parse().ok());
+            let limit = read(&Path::new(mount).join(group).join(file)).and_then(|text| text.trim().parse().ok());
             min_limit = min_limit.min(limit.unwrap_or(u64::MAX));
         }
     }
@@ -64,9 +63,7 @@ mod tests {
         let available_with = |files: &[(&str, &str)]| {
             let machine = [("/proc/meminfo", "MemTotal:  8000 kB\nMemFree: 1 kB\n")];
             let all_files = || files.iter().chain(&machine);
-            available_memory(|path| {
-                all_files().find(|file| Path::new(file.0) == path).map(|file| file.1.to_owned())
-            })
+            available_memory(|path| all_files().find(|file| Path::new(file.0) == path).map(|file| file.1.to_owned()))
         };
         assert_eq!(available_with(&[]), 8000 << 10);
         let group = ("/proc/self/cgroup", "0::/a/b\n");
@@ -81,9 +78,6 @@ mod tests {
         );
         // A container without a cgroup namespace has its own cgroup mounted at the root.
         let cgroup_v1 = ("/proc/self/cgroup", "5:cpu:/x\n4:memory:/docker/x\n");
-        assert_eq!(
-            available_with(&[cgroup_v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n")]),
-            500
-        );
+        assert_eq!(available_with(&[cgroup_v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n")]), 500);
     }
 }

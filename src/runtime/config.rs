@@ -35,8 +35,7 @@ pub enum Runtime {
 /// features do not work.
 const HOLD_LEVEL_MIN: u16 = 2;
 
-pub(crate) const NO_GLOMMIO: &str =
-    "this build has no glommio; choose `ring`, or build with `--features glommio`";
+pub(crate) const NO_GLOMMIO: &str = "this build has no glommio; choose `ring`, or build with `--features glommio`";
 
 keys! {
     /// Every key of the configuration file is also a flag, which takes precedence. If neither is given, the default in the key's
@@ -211,9 +210,7 @@ impl Args {
         let flags = Args::augment_args(clap::Command::new("serve"));
         let is_known = |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
         match text.parse::<toml::Table>().map_err(parse_error)?.keys().find(|key| !is_known(key)) {
-            Some(key) => {
-                Err(config_error("file", format!("unknown field `{key}`; see `quorate serve --help`")))
-            }
+            Some(key) => Err(config_error("file", format!("unknown field `{key}`; see `quorate serve --help`"))),
             None => Ok(Args { doors, ..args }),
         }
     }
@@ -245,10 +242,7 @@ impl Args {
             (None, None, _) => None,
             (Some(cert), Some(key), Some(_)) => Some((cert, key)),
             _ => {
-                return Err(config_error(
-                    "move-tls-cert",
-                    "give it together with move-tls-key and move-tls-ca",
-                ));
+                return Err(config_error("move-tls-cert", "give it together with move-tls-key and move-tls-ca"));
             }
         };
         let (servers, tls) = (self.move_servers.as_deref().unwrap_or_default(), self.move_tls_ca.clone());
@@ -266,20 +260,16 @@ impl Args {
         if admin.ip().is_loopback() && subjects.iter().all(|names| names.is_none()) {
             return Ok(Permissions::ByToken { requires_cert: tls == Some(ClientAuth::Required) });
         }
-        for (permission, names) in
-            [Permission::View, Permission::Operate, Permission::ReadAll].iter().zip(subjects)
-        {
+        for (permission, names) in [Permission::View, Permission::Operate, Permission::ReadAll].iter().zip(subjects) {
             for name in names.iter().flatten().filter(|name| *name != ANYBODY) {
                 if !name.contains('=') {
-                    let reason = format!(
-                        "{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor {ANYBODY}"
-                    );
+                    let reason =
+                        format!("{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor {ANYBODY}");
                     return Err(config_error(permission.config_key(), reason));
                 }
                 if tls.is_none() {
-                    let reason = format!(
-                        "without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can be named"
-                    );
+                    let reason =
+                        format!("without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can be named");
                     return Err(config_error(permission.config_key(), reason));
                 }
             }
@@ -297,26 +287,15 @@ impl Args {
         let members = parse_members(self.members.as_deref().unwrap_or_default())?;
         let own_address = members.iter().find(|(id, _)| id.0 == node).map(|(_, address)| address);
         if !members.is_empty() && own_address.is_none() {
-            return Err(config_error(
-                "members",
-                format!("node {node} is not among them; add {node}=ADDRESS:PORT"),
-            ));
+            return Err(config_error("members", format!("node {node} is not among them; add {node}=ADDRESS:PORT")));
         }
         let trusted_peers = self.trusted_peers.clone().unwrap_or_default();
-        if let Some(text) =
-            trusted_peers.iter().find(|address| !quorate_base::Member::is_valid_address(address))
-        {
-            return Err(config_error(
-                "trusted-peers",
-                format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400"),
-            ));
+        if let Some(text) = trusted_peers.iter().find(|address| !quorate_base::Member::is_valid_address(address)) {
+            return Err(config_error("trusted-peers", format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400")));
         }
         let peer = self.peer.or(own_address.and_then(|address| address.parse().ok()));
         if let (Some(name), None) = (own_address, peer) {
-            return Err(config_error(
-                "peer",
-                format!("{name} is not an address to listen on; pass ADDRESS:PORT"),
-            ));
+            return Err(config_error("peer", format!("{name} is not an address to listen on; pass ADDRESS:PORT")));
         }
         let cluster = self.cluster.as_deref().map(parse_cluster_id).transpose()?;
         if members.len() > 1 && cluster.is_none() {
@@ -349,8 +328,7 @@ impl Args {
                 None | Some(TlsMode::EncryptOnly) => tls.is_some(),
                 Some(TlsMode::ClientAuth) => requires_cert,
             };
-            let exposed =
-                listen.iter().filter(|(listener, _)| !is_protected(listener)).map(|(_, address)| address);
+            let exposed = listen.iter().filter(|(listener, _)| !is_protected(listener)).map(|(_, address)| address);
             let public_address =
                 exposed.chain(tls.is_none().then_some(&admin)).find(|address| !address.ip().is_loopback());
             if let Some(public_address) = public_address {
@@ -374,10 +352,7 @@ impl Args {
             return Err(config_error("memory", format!("at least {}M", crate::budget::BUDGET_MIN >> 20)));
         }
         if self.hold_feature_level.is_some_and(|level| level < HOLD_LEVEL_MIN) {
-            return Err(config_error(
-                "hold-feature-level",
-                format!("at least {HOLD_LEVEL_MIN}, the level of 0.2.1"),
-            ));
+            return Err(config_error("hold-feature-level", format!("at least {HOLD_LEVEL_MIN}, the level of 0.2.1")));
         }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let election_timeout = self.patience_ms.unwrap_or(900);
@@ -435,16 +410,10 @@ fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError>
     let mut members = Vec::new();
     for text in specs {
         let parsed = text.split_once('=').and_then(|(id, address)| {
-            Some((
-                id.parse().ok()?,
-                Some(address).filter(|address| Member::is_valid_address(address))?.to_owned(),
-            ))
+            Some((id.parse().ok()?, Some(address).filter(|address| Member::is_valid_address(address))?.to_owned()))
         });
         let Some((id @ 1.., address)) = parsed else {
-            return Err(config_error(
-                "members",
-                format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400"),
-            ));
+            return Err(config_error("members", format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400")));
         };
         if members.iter().any(|(other, _)| *other == NodeId(id)) {
             return Err(config_error("members", format!("node {id} is listed twice")));
@@ -460,8 +429,7 @@ fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError>
 fn parse_cluster_id(text: &str) -> Result<ClusterId, ConfigError> {
     let id = (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok()).flatten();
     let id = id.filter(|id| *id != 0);
-    id.map(ClusterId)
-        .ok_or_else(|| config_error("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero")))
+    id.map(ClusterId).ok_or_else(|| config_error("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero")))
 }
 
 #[cfg(test)]

@@ -129,9 +129,7 @@ impl TestStage {
             DiskOp::Write(file, offset, block) => ports.write(1, file, offset, block),
             DiskOp::Writes(writes) => {
                 self.pending_ops = writes.len();
-                (1..)
-                    .zip(writes)
-                    .for_each(|(token, (file, offset, block))| ports.write(token, file, offset, block));
+                (1..).zip(writes).for_each(|(token, (file, offset, block))| ports.write(token, file, offset, block));
             }
             DiskOp::Read(file, offset, len) => ports.read(1, file, offset, len),
             DiskOp::Truncate(file, len) => ports.truncate(1, file, len),
@@ -437,8 +435,7 @@ fn a_round_trip_costs_one_io_uring_enter() {
         return; // Requires Linux 6.12 or later.
     }
     let counters = Arc::new(LoopCounters::default());
-    let harness =
-        start_harness(Runtime::Ring, TestStage::default(), |setup| setup.counters = counters.clone());
+    let harness = start_harness(Runtime::Ring, TestStage::default(), |setup| setup.counters = counters.clone());
     let mut stream = connect(harness.echo);
     stream.set_nodelay(true).unwrap();
     for n in 0..200u8 {
@@ -588,23 +585,19 @@ fn disk_requests_are_executed_and_failures_are_reported() {
         let waker = LoopWaker::new().unwrap();
         let setup = LoopSetup { dir: Some(dir.clone()), ..LoopSetup::new(waker) };
         let log = run(runtime, setup, stage).unwrap().log.lines();
-        let assert_logged =
-            |text: &str| assert!(log.iter().any(|line| line.contains(text)), "no {text:?} in {log:#?}");
+        let assert_logged = |text: &str| assert!(log.iter().any(|line| line.contains(text)), "no {text:?} in {log:#?}");
         assert_logged("created");
         assert_logged("creation of segment-00001 at offset 0 failed: it exists already");
         assert_logged(&format!("read {} {:x}", 1 << 20, quorate_base::checksum::crc32c(&vec![0; 1 << 20])));
         (1..=16).for_each(|token| assert_logged(&format!("written {token}")));
         assert_logged(&format!("read {} {:x}", contents.len(), quorate_base::checksum::crc32c(&contents)));
-        assert_logged(
-            "read of segment-00001 at offset 1048576 failed: only 0 of 4096 bytes were transferred",
-        );
+        assert_logged("read of segment-00001 at offset 1048576 failed: only 0 of 4096 bytes were transferred");
         assert_logged("read of snapshot-00000000000000000009 at offset 0 failed");
         assert_logged("write of snapshot-00000000000000000009 at offset 0 failed");
         assert_logged("removed");
         assert_logged("read of segment-00001 at offset 0 failed: No such file");
-        let page = |block: &Block| {
-            format!("read 4096 {:x}", quorate_base::checksum::crc32c(&block.padded()[4096..8192]))
-        };
+        let page =
+            |block: &Block| format!("read 4096 {:x}", quorate_base::checksum::crc32c(&block.padded()[4096..8192]));
         assert_logged(&page(&blocks[0]));
         assert_logged(&page(&blocks[1]));
         assert_logged(

@@ -50,12 +50,9 @@ impl DatagramSockets {
         let (fd, headers) = (self.fd(index), batch.headers());
         let length = headers.len() as u32;
         // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all outlive the call.
-        let count =
-            unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
+        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
         // Treat an error as an empty batch. For example, another loop may have received the datagram first.
-        for (position, buf) in
-            self.receive_buffer.chunks_exact(LENGTH_MAX).take(count.max(0) as usize).enumerate()
-        {
+        for (position, buf) in self.receive_buffer.chunks_exact(LENGTH_MAX).take(count.max(0) as usize).enumerate() {
             let header = &batch.headers[position];
             let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
             if let Some(remote) = batch.remote[position].to_socket_addr().filter(|_| is_complete) {

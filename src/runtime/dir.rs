@@ -136,9 +136,8 @@ impl DataDir {
     /// Waits until all writes of earlier processes have completed, and syncs them. Recovery then reads only data that would
     /// survive a power failure.
     pub fn wait_for_prior_writes(&self) -> Result<(), DiskFault> {
-        let files = self
-            .list()
-            .map_err(|error| disk_fault("listing of the directory", ports::File::Superblock, 0, error))?;
+        let files =
+            self.list().map_err(|error| disk_fault("listing of the directory", ports::File::Superblock, 0, error))?;
         files.into_iter().try_for_each(|(file, _)| {
             late_writes::wait_for_writers(&self.path_of(file), late_writes::WAIT_TIMEOUT)
                 .map_err(|error| disk_fault("wait for earlier writes", file, 0, error))
@@ -187,8 +186,7 @@ impl DataDir {
                 fs::remove_file(self.spare_path())?;
             }
             // Remove the partial file on failure, because a snapshot may need its space.
-            self.write_zeroed(file, len, is_throttled)
-                .inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
+            self.write_zeroed(file, len, is_throttled).inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
         };
         attempt().map_err(|e| disk_fault("creation", file, 0, e))
     }
@@ -247,9 +245,7 @@ impl DataDir {
             self.check_writable()?;
             let handle = OpenOptions::new().write(true).open(self.path_of(file))?;
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            ranges
-                .iter()
-                .try_for_each(|range| fallocate(&handle, mode, range.start, range.end - range.start))?;
+            ranges.iter().try_for_each(|range| fallocate(&handle, mode, range.start, range.end - range.start))?;
             handle.sync_all()
         };
         attempt().map_err(|e| disk_fault("release of space", file, 0, e))
@@ -274,12 +270,7 @@ impl DataDir {
 
     /// Reserves space for the first snapshot, in case other programs fill the file system.
     pub fn create_spare(&self) -> io::Result<()> {
-        let spare = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(self.spare_path())?;
+        let spare = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(self.spare_path())?;
         reserve_space(&spare, 0);
         self.sync()
     }
@@ -337,12 +328,8 @@ impl DataDir {
     fn probe_direct_io(&self) -> Result<(), DirError> {
         let path = self.path.join(format!("probe{TEMP_SUFFIX}"));
         let probe = || {
-            let out = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .custom_flags(libc::O_DIRECT)
-                .open(&path)?;
+            let out =
+                OpenOptions::new().write(true).create(true).truncate(true).custom_flags(libc::O_DIRECT).open(&path)?;
             out.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full)
         };
         let result = probe();

@@ -64,19 +64,14 @@ pub fn measure(dir: &Path, configured: Option<u64>) -> io::Result<(u64, u64)> {
 
 /// Returns the `DiskSpace` of a directory that is about to be formatted.
 pub fn for_new_directory(config: &Config) -> Result<DiskSpace, StartError> {
-    let (limit, _) =
-        measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
+    let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
     DiskSpace::for_new_directory(limit).map_err(|error| too_small_error(config, limit, error))
 }
 
 /// Returns the `DiskSpace` of an existing directory. A node starts even if its file system is full. Only a configured limit can
 /// be too small.
-pub fn for_existing_directory(
-    config: &Config,
-    disk: &mut impl BlockingDisk,
-) -> Result<DiskSpace, StartError> {
-    let (limit, _) =
-        measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
+pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> Result<DiskSpace, StartError> {
+    let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
     // A directory without a superblock fails to open later, with its own error.
     let segment_bytes = superblock::choose_newest(&superblock::read(disk))
         .map_or(default_segment_bytes(), |superblock| superblock.segment_bytes);

@@ -95,9 +95,7 @@ impl EventLoop {
     fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<(BufferPool, EventLoop)> {
         let (buffers, kernel) = open_kernel(&setup)?;
         let files = match setup.dir {
-            Some(dir) => {
-                Some(disk::DiskState::new(dir.clone(), FileWorker::start(dir, setup.waker.clone())?))
-            }
+            Some(dir) => Some(disk::DiskState::new(dir.clone(), FileWorker::start(dir, setup.waker.clone())?)),
             None => None,
         };
         setup.counters.connections_max.set(setup.connections_max as u64);
@@ -164,10 +162,7 @@ impl EventLoop {
             };
             if is_idle && self.waker.try_sleep() {
                 let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
-                if quiet_rounds >= QUIET_ROUNDS
-                    && self.sockets.in_use() > COALESCE_EVENTS_MAX
-                    && timeout > Nanos(0)
-                {
+                if quiet_rounds >= QUIET_ROUNDS && self.sockets.in_use() > COALESCE_EVENTS_MAX && timeout > Nanos(0) {
                     self.kernel.park_for_count(COALESCE_EVENTS_MAX, COALESCE_DELAY);
                 } else if std::mem::take(&mut self.has_closing_send) || stage_group.is_blocked_on_send() {
                     self.kernel.park(timeout);
@@ -202,15 +197,9 @@ impl EventLoop {
         }
         for _ in 0..self.local_events.len() {
             match self.local_events.pop_front().expect("counted") {
-                LocalEvent::Sent(conn, buffer) => {
-                    stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self)
-                }
+                LocalEvent::Sent(conn, buffer) => stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self),
                 LocalEvent::DialFailed(token) => {
-                    stage_group.on_net(
-                        now,
-                        NetEvent::DialFailed { token, reason: CloseReason::Broken },
-                        self,
-                    );
+                    stage_group.on_net(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, self);
                 }
                 LocalEvent::Resumed(conn) => self.on_resumed(now, conn, stage_group),
                 LocalEvent::Release(slot) => self.release_if_done(slot),
@@ -231,8 +220,7 @@ impl EventLoop {
         loop {
             self.waker.mark_awake();
             self.process_events(&mut completions, buffers, stage_group);
-            let is_sending =
-                self.sockets.iter().any(|(_, socket)| socket.is_sending && socket.phase != Phase::Dead);
+            let is_sending = self.sockets.iter().any(|(_, socket)| socket.is_sending && socket.phase != Phase::Dead);
             let remaining = deadline.since(clock::now());
             if remaining.0 == 0 || !is_sending && self.disk_pending == 0 {
                 break;

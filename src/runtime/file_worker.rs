@@ -42,9 +42,7 @@ impl FileWorker {
                     false => inbox.try_recv(),
                 };
                 let event = match job {
-                    Ok(Job::Create { token, file, len }) => {
-                        DiskEvent::Created { token, result: dir.create(file, len) }
-                    }
+                    Ok(Job::Create { token, file, len }) => DiskEvent::Created { token, result: dir.create(file, len) },
                     Ok(Job::Truncate { token, file, len }) => match dir.begin_truncate(file, len) {
                         Ok(Some(target)) => {
                             shrinking.push_back((token, target));

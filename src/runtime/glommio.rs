@@ -218,8 +218,7 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
     }
     let deadline = clock::now().plus(Nanos(SHUTDOWN_TIMEOUT.as_nanos() as u64));
     while clock::now() < deadline
-        && (ports.disk_pending.get() > 0
-            || ports.connections.values().any(|connection| connection.is_sending.get()))
+        && (ports.disk_pending.get() > 0 || ports.connections.values().any(|connection| connection.is_sending.get()))
     {
         timer::sleep(Duration::from_millis(1)).await;
         ports.process_events(&mut stage_group);
@@ -277,8 +276,7 @@ async fn receive(connection: Rc<Connection>, queue: Rc<EventQueue>) {
     let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
     let reason = loop {
         buffer.resize(RECEIVE_BUFFER_BYTES, 0);
-        let result =
-            poll_fn(|cx| Pin::new(&mut *connection.stream.borrow_mut()).poll_read(cx, &mut buffer)).await;
+        let result = poll_fn(|cx| Pin::new(&mut *connection.stream.borrow_mut()).poll_read(cx, &mut buffer)).await;
         match result {
             Ok(0) => break CloseReason::Closed,
             Ok(_) if connection.phase.get() == Phase::Closing => {}
@@ -324,8 +322,7 @@ impl Executor {
         while let Some(event) = self.file_worker.as_mut().and_then(FileWorker::poll) {
             stage_group.on_disk(now, event, self);
         }
-        let connection =
-            |conn: ConnId| self.connections.get(&conn.slot).filter(|connection| connection.conn == conn);
+        let connection = |conn: ConnId| self.connections.get(&conn.slot).filter(|connection| connection.conn == conn);
         self.link_monitor.check(now, |conn| connection(conn).map(|connection| connection.borrow_fd()));
         now
     }
@@ -408,11 +405,7 @@ impl Executor {
                 self.datagrams.receive(socket, &mut received);
                 if !received.is_empty() {
                     let listener_id = self.datagrams.listener(socket);
-                    stage_group.on_net(
-                        now,
-                        NetEvent::Datagrams { listener: listener_id, datagrams: &received },
-                        self,
-                    );
+                    stage_group.on_net(now, NetEvent::Datagrams { listener: listener_id, datagrams: &received }, self);
                 }
                 received.clear();
                 self.received = received;
@@ -507,8 +500,7 @@ impl Executor {
     }
 
     fn open_file(&self, file: File) -> impl Future<Output = io::Result<Rc<DmaFile>>> + use<> {
-        let (files, dir) =
-            (self.files.clone(), self.dir.clone().expect("a station with a disk has a directory"));
+        let (files, dir) = (self.files.clone(), self.dir.clone().expect("a station with a disk has a directory"));
         async move {
             if let Some(handle) = files.borrow().get(&file) {
                 return Ok(handle.clone());
@@ -539,11 +531,7 @@ impl Net for Executor {
                     break Ok(());
                 }
                 let write = poll_fn(|cx| {
-                    AsyncWrite::poll_write(
-                        Pin::new(&mut *connection.stream.borrow_mut()),
-                        cx,
-                        &buffer[sent..],
-                    )
+                    AsyncWrite::poll_write(Pin::new(&mut *connection.stream.borrow_mut()), cx, &buffer[sent..])
                 });
                 match write.await {
                     Ok(0) => break Err(io::ErrorKind::WriteZero.into()),

@@ -122,8 +122,7 @@ impl KeyRing {
 
     /// Returns a `Reloader` that reloads the keys when their files change.
     pub fn reloader(self: &Arc<KeyRing>, config: &Config) -> Reloader {
-        let host_tls =
-            config.host_tls.iter().flat_map(|host_tls| [&host_tls.clients, &host_tls.peers]).flatten();
+        let host_tls = config.host_tls.iter().flat_map(|host_tls| [&host_tls.clients, &host_tls.peers]).flatten();
         let options = host_tls.chain(config.tls.iter().map(|(options, _)| options));
         let files = options.flat_map(|options| options.files().map(Path::to_owned)).collect();
         let (key_ring, config) = (self.clone(), config.clone());

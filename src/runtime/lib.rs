@@ -55,8 +55,7 @@ pub use probes::start as probe;
 use quorate_pipeline::stage_group::StageGroup;
 pub use reload::Reloader;
 pub use serve::{
-    PermissionsSource, data_dir_owner, format, format_from_snapshot, random, random_cluster_id, serve,
-    serve_with,
+    PermissionsSource, data_dir_owner, format, format_from_snapshot, random, random_cluster_id, serve, serve_with,
 };
 pub use setup::LoopSetup;
 pub use start::{StartError, door_name, load_secrets, locked_bytes, probe_ring, recommended_file_limit};

@@ -37,23 +37,15 @@ pub fn memory_metrics(account: Arc<MemoryAccount>) -> MetricsSource {
         for (holder, bytes) in account.usage_by_category() {
             writer.gauge("client_memory_bytes", help, &[("holder", holder)], bytes);
         }
-        writer.gauge(
-            "client_memory_limit_bytes",
-            "The part of --memory that clients may use.",
-            &[],
-            account.limit(),
-        );
+        writer.gauge("client_memory_limit_bytes", "The part of --memory that clients may use.", &[], account.limit());
     })
 }
 
 pub fn order_metrics(order: &Order) -> MetricsSource {
     let latencies: [(&str, SharedHistogram); 3] = order.latencies();
     Box::new(move |writer: &mut MetricsWriter| {
-        let help =
-            "Time that a batch waits for the leader's commit, this node's disk and this node's apply stage.";
-        latencies
-            .iter()
-            .for_each(|(stage, latency)| writer.latency("stage", help, &[("stage", stage)], latency));
+        let help = "Time that a batch waits for the leader's commit, this node's disk and this node's apply stage.";
+        latencies.iter().for_each(|(stage, latency)| writer.latency("stage", help, &[("stage", stage)], latency));
     })
 }
 
@@ -66,17 +58,14 @@ pub fn latency_trackers(op_latencies: Vec<OpLatency>, order: &Order) -> LatencyT
             None => doors.push(LatencySource { key: (door, op), histograms: vec![latency] }),
         }
     }
-    let stages = order
-        .latencies()
-        .map(|(stage, latency)| LatencySource { key: ("batch", stage), histograms: vec![latency] });
+    let stages =
+        order.latencies().map(|(stage, latency)| LatencySource { key: ("batch", stage), histograms: vec![latency] });
     LatencyTrackers::new(doors, stages.into())
 }
 
 pub fn peer_metrics(peers: &Peers) -> MetricsSource {
     let counters = peers.counters();
-    Box::new(move |writer: &mut MetricsWriter| {
-        counters.all().for_each(|metric| writer.metric("peer", metric, &[]))
-    })
+    Box::new(move |writer: &mut MetricsWriter| counters.all().for_each(|metric| writer.metric("peer", metric, &[])))
 }
 
 pub fn channel_metrics(channels: Vec<(String, DepthFn)>) -> MetricsSource {
@@ -125,13 +114,8 @@ pub fn process_metrics() -> MetricsSource {
 fn write_process_metrics(text: &mut MetricsWriter) {
     let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
     let stat = read("stat");
-    let fields: Vec<u64> = stat
-        .rsplit(')')
-        .next()
-        .unwrap_or_default()
-        .split(' ')
-        .map(|field| field.parse().unwrap_or(0))
-        .collect();
+    let fields: Vec<u64> =
+        stat.rsplit(')').next().unwrap_or_default().split(' ').map(|field| field.parse().unwrap_or(0)).collect();
     let field = |index: usize| fields.get(index).copied().unwrap_or(0);
     // Counting from the end of the process name, field 1 is the state, 12 and 13 are the user and system ticks, 20 is the start
     // time, 21 the virtual size and 22 the resident pages.
@@ -152,9 +136,8 @@ fn write_process_metrics(text: &mut MetricsWriter) {
         "Limit of that address space.",
         address_space_limit.unwrap_or(u64::MAX),
     );
-    let number_after = |text: &str, name: &str| {
-        text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok())
-    };
+    let number_after =
+        |text: &str, name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
     let boot = number_after(&read("../stat"), "btime").unwrap_or_default();
     text.unprefixed_gauge(
         "process_start_time_seconds",
@@ -168,13 +151,7 @@ fn write_process_metrics(text: &mut MetricsWriter) {
             [("InOctets", "receive"), ("OutOctets", "transmit")].iter().find(|entry| entry.0 == name)
         {
             let help = "Traffic of the process' network namespace.";
-            text.unprefixed(
-                Kind::Total,
-                &format!("process_network_{direction}_bytes_total"),
-                help,
-                &[],
-                value,
-            );
+            text.unprefixed(Kind::Total, &format!("process_network_{direction}_bytes_total"), help, &[], value);
         }
     }
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);

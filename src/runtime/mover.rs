@@ -48,8 +48,7 @@ impl MoveConfig {
     fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, String> {
         let Some((ca, client_cert)) = &self.tls else { return Ok(None) };
         let client_cert = client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()));
-        let mut config =
-            Arc::unwrap_or_clone(tls::client_config(ca, client_cert).map_err(|error| error.to_string())?);
+        let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert).map_err(|error| error.to_string())?);
         config.alpn_protocols = vec![if is_grpc { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         Ok(Some(Arc::new(config)))
     }
@@ -64,18 +63,10 @@ pub fn read_user(file: &Path) -> Result<(String, String), String> {
 }
 
 impl PreparedMover {
-    pub fn new(
-        config: &MoveConfig,
-        edge_count: usize,
-        waker: Arc<LoopWaker>,
-    ) -> Result<PreparedMover, ConfigError> {
+    pub fn new(config: &MoveConfig, edge_count: usize, waker: Arc<LoopWaker>) -> Result<PreparedMover, ConfigError> {
         config.tls_config(true).map_err(|error| config_error("move-tls-ca", error))?;
-        let user = config
-            .user_file
-            .as_deref()
-            .map(read_user)
-            .transpose()
-            .map_err(|error| config_error("move-user", error))?;
+        let user =
+            config.user_file.as_deref().map(read_user).transpose().map_err(|error| config_error("move-user", error))?;
         let wake_fn = |waker: Arc<LoopWaker>| move || waker.wake();
         let (channels, mailbox) =
             (MoverChannels::new(edge_count, wake_fn(waker.clone())), Mailbox::new(wake_fn(waker.clone())));
@@ -93,16 +84,8 @@ impl PreparedMover {
         let run = move || {
             let spool = Box::new(move || Ok(Box::new(TempFile::new(&data_dir)?) as Box<dyn Spool>));
             let services = Services { user: self.user.clone(), random, create_spool: spool };
-            let mover =
-                Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
-            Driver {
-                mover,
-                shared: self,
-                edge_wakers,
-                links: BTreeMap::new(),
-                dial_results: mpsc::channel(),
-            }
-            .run();
+            let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
+            Driver { mover, shared: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
         };
         std::thread::Builder::new().name("mover".into()).spawn(run).map(drop)
     }
@@ -113,8 +96,7 @@ pub struct TempFile(File, u64);
 
 impl TempFile {
     pub fn new(dir: &Path) -> io::Result<TempFile> {
-        let file =
-            OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(dir)?;
+        let file = OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(dir)?;
         Ok(TempFile(file, 0))
     }
 }
@@ -231,15 +213,10 @@ impl Driver {
                 fds.push(PollFd::new(socket.stream(), flags));
             }
         }
-        let timeout_ns = if !has_more && waker.try_sleep() {
-            deadline.since(clock::now()).0.min(1_000_000_000)
-        } else {
-            0
-        };
-        let timeout = Timespec {
-            tv_sec: (timeout_ns / 1_000_000_000) as i64,
-            tv_nsec: (timeout_ns % 1_000_000_000) as i64,
-        };
+        let timeout_ns =
+            if !has_more && waker.try_sleep() { deadline.since(clock::now()).0.min(1_000_000_000) } else { 0 };
+        let timeout =
+            Timespec { tv_sec: (timeout_ns / 1_000_000_000) as i64, tv_nsec: (timeout_ns % 1_000_000_000) as i64 };
         let _ = poll(&mut fds, Some(&timeout)); // An interrupted call only starts a turn early.
         if !fds[0].revents().is_empty() {
             let _ = rustix::io::read(waker.as_fd(), &mut [0; 8]);

@@ -42,21 +42,14 @@ pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration
                 let message = "it requires the cluster's secret: name its file as peer-secret";
                 return Err(io::Error::other(message));
             }
-            socket.write_all(&query.challenge_response(
-                target.node,
-                challenge,
-                target.secrets,
-                target.key,
-            ))?;
+            socket.write_all(&query.challenge_response(target.node, challenge, target.secrets, target.key))?;
             received.clear();
             continue;
         }
         match decode_response(&received).map_err(io::Error::other)? {
             Some(response) => return Ok(response.to_vec()),
             None if count == 0 => {
-                return Err(io::Error::other(
-                    "it closed the connection; check the certificates, or the secret",
-                ));
+                return Err(io::Error::other("it closed the connection; check the certificates, or the secret"));
             }
             None if received.len() > RESPONSE_MAX => {
                 return Err(io::Error::other("its response is too long"));

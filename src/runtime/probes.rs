@@ -10,9 +10,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_doors::probe::{
-    AddressPolicy, CancelToken, Endpoint, Event, Probe, RUNNING_MAX, Step, TlsOptions,
-};
+use quorate_doors::probe::{AddressPolicy, CancelToken, Endpoint, Event, Probe, RUNNING_MAX, Step, TlsOptions};
 use quorate_tls::{self as tls, Socket};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
@@ -33,26 +31,19 @@ static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { waiting: VecDeque::new
 /// Starts a probe in the background. The probe's `on_done` callback receives the result.
 pub fn start(probe: Probe) {
     if probe.protocol.is_long_running() {
-        let spawned = std::thread::Builder::new()
-            .name("forward".into())
-            .stack_size(STACK_BYTES)
-            .spawn(|| run_probe(probe));
-        return spawned.map_or_else(
-            |error| tracing::warn!("cannot start a thread to forward a request: {error}"),
-            drop,
-        );
+        let spawned =
+            std::thread::Builder::new().name("forward".into()).stack_size(STACK_BYTES).spawn(|| run_probe(probe));
+        return spawned
+            .map_or_else(|error| tracing::warn!("cannot start a thread to forward a request: {error}"), drop);
     }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.waiting.push_back(probe);
     if queue.threads < RUNNING_MAX {
-        let spawned =
-            std::thread::Builder::new().name("probe".into()).stack_size(STACK_BYTES).spawn(run_worker);
+        let spawned = std::thread::Builder::new().name("probe".into()).stack_size(STACK_BYTES).spawn(run_worker);
         match spawned {
             Ok(_) => queue.threads += 1,
             Err(error) => {
-                tracing::warn!(
-                    "cannot start a thread for a check, so the check waits for a free one: {error}"
-                )
+                tracing::warn!("cannot start a thread for a check, so the check waits for a free one: {error}")
             }
         }
     }
@@ -108,8 +99,7 @@ impl Interrupter {
     fn watch(&mut self, socket: impl AsFd) -> std::io::Result<()> {
         if let Some(cancel) = &self.cancel {
             let socket = Arc::downgrade(self.socket.insert(socket.as_fd().try_clone_to_owned()?.into()));
-            cancel
-                .on_cancel(move || _ = socket.upgrade().map(|socket| net::shutdown(socket, Shutdown::Both)));
+            cancel.on_cancel(move || _ = socket.upgrade().map(|socket| net::shutdown(socket, Shutdown::Both)));
         }
         if self.is_cancelled() { Err(ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
     }
@@ -118,8 +108,7 @@ impl Interrupter {
 fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
     let mut interrupter = Interrupter { cancel, socket: None, timer: None };
     let mut deadline = Instant::now() + Duration::from_nanos(timeout.0);
-    let (mut conn, mut step, mut buffer) =
-        (Connection::None, protocol.on_event(Event::Started), vec![0; 16 << 10]);
+    let (mut conn, mut step, mut buffer) = (Connection::None, protocol.on_event(Event::Started), vec![0; 16 << 10]);
     while !interrupter.is_cancelled() {
         if protocol.is_long_running() {
             deadline = Instant::now() + Duration::from_nanos(timeout.0);
@@ -133,14 +122,10 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
                     conn = connected;
                     protocol.on_event(Event::Connected)
                 }
-                Err((error, is_reachable)) => {
-                    protocol.on_event(Event::Failed { reason: error, is_reachable })
-                }
+                Err((error, is_reachable)) => protocol.on_event(Event::Failed { reason: error, is_reachable }),
             },
             Step::Send(bytes) => {
-                match send(&mut conn, &bytes, remaining)
-                    .and_then(|()| receive(&mut conn, &mut buffer, remaining))
-                {
+                match send(&mut conn, &bytes, remaining).and_then(|()| receive(&mut conn, &mut buffer, remaining)) {
                     Ok(length) => protocol.on_event(received_event(&conn, &buffer[..length])),
                     Err(error) => protocol.on_event(error_event(&error)),
                 }
@@ -160,11 +145,7 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
 }
 
 fn received_event<'a>(conn: &Connection, bytes: &'a [u8]) -> Event<'a> {
-    if bytes.is_empty() && !matches!(conn, Connection::Datagrams(_)) {
-        Event::Closed
-    } else {
-        Event::Received(bytes)
-    }
+    if bytes.is_empty() && !matches!(conn, Connection::Datagrams(_)) { Event::Closed } else { Event::Received(bytes) }
 }
 
 fn error_event(error: &std::io::Error) -> Event<'static> {
@@ -222,8 +203,7 @@ fn connect(
         match connected {
             Ok(conn) => return Ok(conn),
             Err(error) => {
-                let is_refused =
-                    [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset].contains(&error.kind());
+                let is_refused = [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset].contains(&error.kind());
                 last_error = (format!("dial {kind} {address}: {}", describe_error(&error)), is_refused);
             }
         }
@@ -231,11 +211,7 @@ fn connect(
     Err(last_error)
 }
 
-fn connect_tcp(
-    address: SocketAddr,
-    remaining: Duration,
-    interrupter: &mut Interrupter,
-) -> std::io::Result<TcpStream> {
+fn connect_tcp(address: SocketAddr, remaining: Duration, interrupter: &mut Interrupter) -> std::io::Result<TcpStream> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let stream = TcpStream::from(net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
     stream.set_write_timeout(Some(remaining))?; // Linux also applies the write timeout to `connect`.
@@ -271,11 +247,9 @@ fn system_tls_config() -> std::io::Result<Arc<ClientConfig>> {
     if let Some(cached) = CACHE.get() {
         return Ok(cached.clone());
     }
-    let ca_paths =
-        ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+    let ca_paths = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
     let path = ca_paths.map(Path::new).into_iter().find(|path| path.exists());
-    let path =
-        path.ok_or_else(|| std::io::Error::other("this system has no list of certificate authorities"))?;
+    let path = path.ok_or_else(|| std::io::Error::other("this system has no list of certificate authorities"))?;
     let config = tls::client_config(path, None).map_err(std::io::Error::other)?;
     Ok(CACHE.get_or_init(|| config).clone())
 }
@@ -371,10 +345,8 @@ mod tests {
     #[test]
     fn a_slow_tls_record_does_not_extend_the_timeout() {
         let (listener, guard) = (TcpListener::bind("127.0.0.1:0").unwrap(), CancelGuard::default());
-        let (port, tls) = (
-            listener.local_addr().unwrap().port(),
-            Some(TlsOptions { skip_verify: true, ..TlsOptions::default() }),
-        );
+        let (port, tls) =
+            (listener.local_addr().unwrap().port(), Some(TlsOptions { skip_verify: true, ..TlsOptions::default() }));
         let protocol = Box::new(IdleProtocol(Some(Step::Connect(Endpoint {
             host: "127.0.0.1".into(),
             port,
@@ -413,9 +385,7 @@ mod tests {
             start(Probe { protocol, timeout: Nanos(millis * 1_000_000), policy, cancel, on_done });
             result
         };
-        for step in
-            [connect(false), connect(false), connect(true), Step::Exec(vec!["sleep".into(), "60".into()])]
-        {
+        for step in [connect(false), connect(false), connect(true), Step::Exec(vec!["sleep".into(), "60".into()])] {
             let guard = CancelGuard::default();
             let result = start_probe(step, 60_000, Some(guard.token()));
             assert_eq!(result.recv_timeout(Duration::from_millis(100)), Err(RecvTimeoutError::Timeout));

@@ -44,13 +44,7 @@ impl Reloader {
     /// Assumes that the caller has just loaded `files`.
     pub fn new(files: Vec<PathBuf>, reload: impl FnMut() -> Result<(), String> + Send + 'static) -> Reloader {
         let stamps: Vec<FileStamp> = files.iter().map(file_stamp).collect();
-        Reloader {
-            files,
-            reload: Box::new(reload),
-            last_seen: stamps.clone(),
-            applied: stamps,
-            last_error: None,
-        }
+        Reloader { files, reload: Box::new(reload), last_seen: stamps.clone(), applied: stamps, last_error: None }
     }
 
     fn poll(&mut self, is_forced: bool) {
@@ -107,14 +101,13 @@ mod tests {
         write("first");
         let loaded = Arc::new(Mutex::new("first".to_owned()));
         let (path, target) = (file.clone(), loaded.clone());
-        let mut reloader =
-            Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
-                text if text == "bad" => Err("it is bad".into()),
-                text => {
-                    *target.lock().unwrap() = text;
-                    Ok(())
-                }
-            });
+        let mut reloader = Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
+            text if text == "bad" => Err("it is bad".into()),
+            text => {
+                *target.lock().unwrap() = text;
+                Ok(())
+            }
+        });
         let mut poll = |is_forced| {
             reloader.poll(is_forced);
             (loaded.lock().unwrap().clone(), reloader.last_error.is_some())

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use quorate_base::checksum::hash128;
 use quorate_base::ports::{BlockingDisk, File, Listener};
 use quorate_base::{
-    BlockMut, BootCount, Chain, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Origin,
-    Permissions, Role,
+    BlockMut, BootCount, Chain, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Origin, Permissions, Role,
 };
 use quorate_doors::{Host, Servers};
 use quorate_journal::message::Base;
@@ -33,8 +32,8 @@ use crate::resolver::Resolver;
 use crate::start::StartError;
 use crate::tls_layer::TlsLayer;
 use crate::{
-    DataDir, FileDisk, LoopSetup, LoopThreads, LoopWaker, admin, blocker_files, budget, clock, disk_space,
-    memory, metric_sources, mover, start,
+    DataDir, FileDisk, LoopSetup, LoopThreads, LoopWaker, admin, blocker_files, budget, clock, disk_space, memory,
+    metric_sources, mover, start,
 };
 
 /// The configuration file, and a function that reads the admin port's permissions from it.
@@ -105,17 +104,14 @@ pub fn serve_with(
     if let Some(secrets) = &secrets {
         core.peers.set_secrets(secrets.clone());
     }
-    let (mailbox, peer_mailbox) =
-        admin::Mailbox::open(wakers[loop_index(Endpoint::Stage(Stage::Peer))].clone());
+    let (mailbox, peer_mailbox) = admin::Mailbox::open(wakers[loop_index(Endpoint::Stage(Stage::Peer))].clone());
     core.peers.set_mailbox(peer_mailbox);
     if let Some((_, listener)) = config.listen.iter().find(|(door, _)| *door == Listener::PEERS) {
         core.peers.set_listen_port(listener.port());
     }
     core.peers.set_resolver(Box::new(Resolver::start().map_err(StartError::Thread)?));
     match config.trusted_peers.is_empty() {
-        true => {
-            core.peers.set_join_peers(config.members.iter().map(|(_, listener)| listener.clone()).collect())
-        }
+        true => core.peers.set_join_peers(config.members.iter().map(|(_, listener)| listener.clone()).collect()),
         false => core.peers.set_trusted_peers(config.trusted_peers.clone()),
     }
     if config.host_tls.is_some() {
@@ -126,9 +122,7 @@ pub fn serve_with(
     let replica = core.order.replica();
     let (node_id, boot) = (replica.node_id(), replica.boot());
     let mover = match &config.move_config {
-        Some(keys) => {
-            Some(mover::PreparedMover::new(keys, edge_count, LoopWaker::new().map_err(StartError::Thread)?)?)
-        }
+        Some(keys) => Some(mover::PreparedMover::new(keys, edge_count, LoopWaker::new().map_err(StartError::Thread)?)?),
         None => None,
     };
     let account = Arc::new(MemoryAccount::new(tuning.client_bytes, edge_count));
@@ -138,24 +132,15 @@ pub fn serve_with(
         ..start::host(edge_count)
     };
     let unix_listeners = config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
-    let doors = Servers::open(
-        &config.doors,
-        &Vec::from_iter(config.listen.iter().copied().chain(unix_listeners)),
-        &host,
-    )?;
-    let mut metric_sources =
-        vec![metric_sources::process_metrics(), metric_sources::memory_metrics(account.clone())];
+    let doors =
+        Servers::open(&config.doors, &Vec::from_iter(config.listen.iter().copied().chain(unix_listeners)), &host)?;
+    let mut metric_sources = vec![metric_sources::process_metrics(), metric_sources::memory_metrics(account.clone())];
     let (mut edge_counters, mut latencies, mut edge_handles) = (Vec::new(), Vec::new(), Vec::new());
     let mut edges = Vec::new();
     for (edge_index, channels) in edge_channels.into_iter().enumerate() {
         let origin = Origin::new(node_id, edge_index as u8, boot);
-        let mut edge = Edge::new(
-            origin,
-            account.edge_limits(),
-            ConnectionLimits::default(),
-            doors.new_door(origin),
-            channels,
-        );
+        let mut edge =
+            Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors.new_door(origin), channels);
         edge.set_account(account.clone(), edge_index);
         metric_sources.push(metric_sources::edge_metrics(edge_index, &edge));
         edge_counters.push(edge.counters());
@@ -181,17 +166,14 @@ pub fn serve_with(
         metric_sources.push(metric_sources::loop_metrics(spec.name.clone(), counters.clone()));
         // Every edge gets all client listeners, and the kernel wakes one edge per connection. Only the peer stage gets the peer
         // listener.
-        let serves_listener = |listener: Listener| {
-            spec.runs(if listener == Listener::PEERS { Stage::Peer } else { Stage::Edge })
-        };
+        let serves_listener =
+            |listener: Listener| spec.runs(if listener == Listener::PEERS { Stage::Peer } else { Stage::Edge });
         let loop_listeners = listeners.doors.iter().filter(|(listener, _)| serves_listener(*listener));
-        let loop_listeners = loop_listeners
-            .map(|(listener, socket)| Ok((*listener, socket.try_clone()?)))
-            .collect::<Result<_, _>>();
+        let loop_listeners =
+            loop_listeners.map(|(listener, socket)| Ok((*listener, socket.try_clone()?))).collect::<Result<_, _>>();
         let datagrams = listeners.datagrams.iter().filter(|(listener, _)| serves_listener(*listener));
-        let datagrams = datagrams
-            .map(|(listener, socket)| Ok((*listener, socket.try_clone()?)))
-            .collect::<Result<_, _>>();
+        let datagrams =
+            datagrams.map(|(listener, socket)| Ok((*listener, socket.try_clone()?))).collect::<Result<_, _>>();
         let setup = LoopSetup {
             listeners: loop_listeners.map_err(StartError::Thread)?,
             datagrams: datagrams.map_err(StartError::Thread)?,
@@ -241,9 +223,7 @@ pub fn serve_with(
         exit_on_removal: config.exit_on_removal,
     };
     admin::start(listeners.admin, backend).map_err(StartError::Thread)?;
-    mover
-        .map_or(Ok(()), |mover| mover.start(config.data_dir.clone(), edge_wakers))
-        .map_err(StartError::Thread)?;
+    mover.map_or(Ok(()), |mover| mover.start(config.data_dir.clone(), edge_wakers)).map_err(StartError::Thread)?;
     memory::start_prefault_thread().map_err(StartError::Thread)?;
     // Loops stop in the order in which they were started. The loop with the order stage must stop first, because it needs the
     // other loops to transfer leadership.
@@ -252,8 +232,7 @@ pub fn serve_with(
         let exit_result = |tls_layer: TlsLayer<LoopStages>| {
             tls_layer.into_inner().halt_reason().map_or(Ok(()), |error| Err(error.to_owned()))
         };
-        let (keys, counters, budget) =
-            (keys.clone(), setup.counters.clone(), account.handshake_budget.clone());
+        let (keys, counters, budget) = (keys.clone(), setup.counters.clone(), account.handshake_budget.clone());
         threads
             .spawn(spec, setup, move || TlsLayer::new(stages, keys, counters, budget), exit_result)
             .map_err(StartError::Thread)?;
@@ -285,14 +264,8 @@ pub fn format(config: &Config, join: bool) -> Result<(ClusterId, Incarnation), S
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
     let (cluster, member_id, members, boot) = bootstrap_values(config, join);
-    let result = journal::format(
-        &mut disk,
-        cluster,
-        member_id,
-        members,
-        boot,
-        &disk_space::for_new_directory(config)?.params(),
-    );
+    let result =
+        journal::format(&mut disk, cluster, member_id, members, boot, &disk_space::for_new_directory(config)?.params());
     result.map_err(|error| journal_error(config, error))?;
     dir.generate_key()?;
     dir.create_spare().map_err(|error| disk_space::measure_error(config, error))?;
@@ -338,8 +311,7 @@ pub fn format_from_snapshot(
     source: &mut impl BlockingDisk,
 ) -> Result<ClusterId, StartError> {
     let start_error = |error: OpenError| journal_error(config, error);
-    let old_base =
-        snapshot::decode_seal(&verified.seal).ok_or_else(|| start_error(OpenError::OldSnapshot))?;
+    let old_base = snapshot::decode_seal(&verified.seal).ok_or_else(|| start_error(OpenError::OldSnapshot))?;
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
     if let Some((file, _)) = disk.files()?.first() {
@@ -368,8 +340,7 @@ pub fn format_from_snapshot(
     copy_check.map_err(|error| start_error(error.into()))?;
     let boot = first_boot.max(BootCount(max_boot.0 + 1));
     let params = disk_space::for_new_directory(config)?.params();
-    journal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params)
-        .map_err(start_error)?;
+    journal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params).map_err(start_error)?;
     blocker_files::create(&config.data_dir);
     dir.generate_key()?;
     Ok(cluster)

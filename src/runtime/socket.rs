@@ -231,13 +231,7 @@ pub fn abort(fd: BorrowedFd<'_>) {
     // SAFETY: pointer and length describe one struct.
     unsafe {
         let length = size_of::<libc::linger>() as libc::socklen_t;
-        libc::setsockopt(
-            fd.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_LINGER,
-            (&raw const linger).cast(),
-            length,
-        );
+        libc::setsockopt(fd.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, (&raw const linger).cast(), length);
     }
     shutdown(fd, libc::SHUT_RDWR);
 }
@@ -262,9 +256,7 @@ pub fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
 /// the other listeners, because the event loops use only its descriptor.
 pub fn listen_unix(path: &Path) -> io::Result<TcpListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket());
-    if is_socket
-        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-    {
+    if is_socket && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
         std::fs::remove_file(path)?;
     }
     Ok(OwnedFd::from(UnixListener::bind(path)?).into())

@@ -127,9 +127,7 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
         None => match check_ring(config.loops.len()) {
             Ok(()) => Runtime::Ring,
             Err(error) => {
-                tracing::warn!(
-                    "{error}. The node uses epoll and threads instead, which takes more CPU per write"
-                );
+                tracing::warn!("{error}. The node uses epoll and threads instead, which takes more CPU per write");
                 Runtime::Poll
             }
         },
@@ -179,9 +177,7 @@ fn read_secrets<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) 
 
 /// The services that the process provides to doors.
 pub fn host(edge_count: usize) -> Host {
-    let read = |file: &Path| {
-        std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))
-    };
+    let read = |file: &Path| std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()));
     // SAFETY: no pointers.
     let stop = || _ = unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
     Host {
@@ -210,9 +206,7 @@ pub fn probe_ring() -> Result<(), StartError> {
     let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let setting = setting.trim();
     Err(match error.raw_os_error() {
-        Some(libc::EPERM) if !matches!(setting, "" | "0") => {
-            StartError::RingDisabled { setting: setting.to_owned() }
-        }
+        Some(libc::EPERM) if !matches!(setting, "" | "0") => StartError::RingDisabled { setting: setting.to_owned() },
         Some(libc::EPERM | libc::EACCES) => StartError::RingFiltered { error },
         // Seccomp filters can return the same errors as old kernels. The kernel release distinguishes the two cases.
         Some(libc::ENOSYS | libc::EINVAL) => {
@@ -233,11 +227,7 @@ fn check_locked_memory(loops: usize) -> Result<(), StartError> {
     let required = locked_bytes(loops) as u64;
     let (soft, hard) = get_rlimit(libc::RLIMIT_MEMLOCK);
     if hard < required {
-        return Err(StartError::Memlock {
-            loops,
-            limit_kib: hard >> 10,
-            required_kib: required.div_ceil(1024),
-        });
+        return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required.div_ceil(1024) });
     }
     if soft < required {
         set_rlimit(libc::RLIMIT_MEMLOCK, hard, hard);
@@ -268,9 +258,7 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     }
     for (door, path) in &config.listen_unix {
         let listen = || match config.runtime {
-            Some(crate::config::Runtime::Glommio) => {
-                Err(io::Error::other("the runtime glommio has no Unix sockets"))
-            }
+            Some(crate::config::Runtime::Glommio) => Err(io::Error::other("the runtime glommio has no Unix sockets")),
             _ => crate::socket::listen_unix(path),
         };
         let bind_result = retry_while_busy(listen, is_address_in_use)
@@ -285,11 +273,7 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
 }
 
 /// Returns `None` if the port is in use and the listener was enabled by default rather than explicitly.
-fn bind_or_skip(
-    config: &Config,
-    door: &'static str,
-    address: SocketAddr,
-) -> Result<Option<TcpListener>, StartError> {
+fn bind_or_skip(config: &Config, door: &'static str, address: SocketAddr) -> Result<Option<TcpListener>, StartError> {
     match bind(door, address, TcpListener::bind) {
         Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {
             tracing::warn!(

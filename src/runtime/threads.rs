@@ -65,10 +65,7 @@ impl LoopThreads {
     pub fn wait(self) -> Result<(), String> {
         let signal = next_signal();
         let exited = self.threads.iter().any(|worker| worker.thread.is_finished());
-        tracing::info!(
-            "stopping {}",
-            if exited { "because a loop has ended" } else { describe_signal(signal) }
-        );
+        tracing::info!("stopping {}", if exited { "because a loop has ended" } else { describe_signal(signal) });
         std::thread::spawn(move || {
             // Each exiting loop sends another SIGTERM, so only SIGINT counts here.
             while next_signal() == libc::SIGTERM {}
@@ -109,12 +106,9 @@ fn signal_set(signals: &[libc::c_int]) -> libc::sigset_t {
 
 /// Waits for SIGHUP. Returns false on timeout.
 pub fn wait_for_sighup(timeout: Duration) -> bool {
-    let timeout =
-        libc::timespec { tv_sec: timeout.as_secs() as libc::time_t, tv_nsec: timeout.subsec_nanos().into() };
+    let timeout = libc::timespec { tv_sec: timeout.as_secs() as libc::time_t, tv_nsec: timeout.subsec_nanos().into() };
     // SAFETY: the kernel reads the set and the time, and writes nothing.
-    unsafe {
-        libc::sigtimedwait(&signal_set(&[libc::SIGHUP]), std::ptr::null_mut(), &timeout) == libc::SIGHUP
-    }
+    unsafe { libc::sigtimedwait(&signal_set(&[libc::SIGHUP]), std::ptr::null_mut(), &timeout) == libc::SIGHUP }
 }
 
 fn next_signal() -> libc::c_int {

@@ -37,12 +37,7 @@ pub struct TlsLayer<S> {
 }
 
 impl<S> TlsLayer<S> {
-    pub fn new(
-        stage_group: S,
-        keys: Option<Arc<KeyRing>>,
-        counters: Arc<LoopCounters>,
-        budget: Budget,
-    ) -> TlsLayer<S> {
+    pub fn new(stage_group: S, keys: Option<Arc<KeyRing>>, counters: Arc<LoopCounters>, budget: Budget) -> TlsLayer<S> {
         let tls = keys.map(|keys| {
             let (connections, plaintext) = (Vec::new(), Vec::new());
             let (unauthenticated, throttle) = (UnauthenticatedPeers::default(), Throttle::default());
@@ -160,8 +155,7 @@ impl<S: StageGroup> TlsLayer<S> {
             }
             let processed = consumed.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
             if let Err(error) = processed {
-                let error = error
-                    .map_or("the TLS receive buffer is full".into(), |error| tls::describe_error(&error));
+                let error = error.map_or("the TLS receive buffer is full".into(), |error| tls::describe_error(&error));
                 return self.fail(now, conn, &error, ports);
             }
             let has_plaintext = processed.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
@@ -213,9 +207,7 @@ impl<S: StageGroup> TlsLayer<S> {
             ConnState::Accepted { listener, from } => {
                 self.dispatch(now, NetEvent::Accepted { conn, listener, from, identity }, ports)
             }
-            ConnState::Dialled { token } => {
-                self.dispatch(now, NetEvent::Dialled { token, conn, identity }, ports)
-            }
+            ConnState::Dialled { token } => self.dispatch(now, NetEvent::Dialled { token, conn, identity }, ports),
             ConnState::Open | ConnState::Closing => unreachable!("a handshake completes only once"),
         }
     }
@@ -223,8 +215,7 @@ impl<S: StageGroup> TlsLayer<S> {
     /// Passes decrypted bytes to the stage group.
     fn deliver_plaintext<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(tls_conn) =
-            find_conn(&mut tls.connections, conn).filter(|tls_conn| tls_conn.state == ConnState::Open)
+        let Some(tls_conn) = find_conn(&mut tls.connections, conn).filter(|tls_conn| tls_conn.state == ConnState::Open)
         else {
             return;
         };
@@ -261,21 +252,16 @@ impl<S: StageGroup> TlsLayer<S> {
                 }
             }
             ConnState::Accepted { listener, from } => {
-                let event =
-                    AuditEvent { door: door_name(listener), user: ANYBODY, from, action: "TLS handshake" };
+                let event = AuditEvent { door: door_name(listener), user: ANYBODY, from, action: "TLS handshake" };
                 tls.audit.log_denial(now, (event.door, b""), from, || event.denial_line(reason));
             }
             ConnState::Dialled { token } => {
-                if let Some(suppressed) =
-                    tls.throttle.record(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0))
-                {
+                if let Some(suppressed) = tls.throttle.record(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0)) {
                     tracing::warn!(reason, suppressed, "the TLS handshake with a dialled peer failed");
                 }
                 self.dispatch(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, ports);
             }
-            ConnState::Open => {
-                self.dispatch(now, NetEvent::Closed { conn, reason: CloseReason::Broken }, ports)
-            }
+            ConnState::Open => self.dispatch(now, NetEvent::Closed { conn, reason: CloseReason::Broken }, ports),
             ConnState::Closing => {}
         }
     }
@@ -287,11 +273,8 @@ impl<S: StageGroup> TlsLayer<S> {
         if tls_conn.is_peer || buffer.capacity() <= SPARE_MAX {
             tls_conn.spare_buffer = buffer;
         }
-        let pending_buffer = if std::mem::take(&mut tls_conn.is_sending_pending) {
-            tls_conn.pending_buffer.take()
-        } else {
-            None
-        };
+        let pending_buffer =
+            if std::mem::take(&mut tls_conn.is_sending_pending) { tls_conn.pending_buffer.take() } else { None };
         tls_conn.flush(ports);
         if tls_conn.state == ConnState::Closing && !tls_conn.is_sending {
             tls.connections[conn.slot as usize] = None;
@@ -330,14 +313,10 @@ impl<S: StageGroup> TlsLayer<S> {
         };
         tls.keys_version = tls.keys.version();
         let Some(trust) = tls.keys.current().trust.clone() else { return };
-        let peers = tls
-            .connections
-            .iter()
-            .flatten()
-            .filter(|tls_conn| tls_conn.is_peer && tls_conn.state == ConnState::Open);
-        let revoked = peers.filter(|tls_conn| {
-            tls_conn.session.peer_certificates().is_some_and(|chain| trust.is_revoked(chain))
-        });
+        let peers =
+            tls.connections.iter().flatten().filter(|tls_conn| tls_conn.is_peer && tls_conn.state == ConnState::Open);
+        let revoked =
+            peers.filter(|tls_conn| tls_conn.session.peer_certificates().is_some_and(|chain| trust.is_revoked(chain)));
         for conn in revoked.map(|tls_conn| tls_conn.conn).collect::<Vec<_>>() {
             tracing::warn!("closing a link to a peer: its certificate has been revoked");
             self.fail(now, conn, "its certificate has been revoked", ports);
@@ -353,8 +332,7 @@ impl<S: StageGroup> TlsLayer<S> {
             }
             tls.deadlines.pop_front();
             tls.eviction_cursor = tls.eviction_cursor.saturating_sub(1);
-            if find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| tls_conn.state != ConnState::Open)
-            {
+            if find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| tls_conn.state != ConnState::Open) {
                 self.fail(now, conn, "the handshake timed out", ports);
             }
         }
@@ -374,11 +352,8 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
                     Some(config) => match ServerConnection::new(config.clone()) {
                         Ok(session) => {
                             tls.insert(now, conn, session.into(), ConnState::Accepted { listener, from });
-                            let oldest = if listener == Listener::PEERS {
-                                tls.unauthenticated.admit(now, conn)
-                            } else {
-                                None
-                            };
+                            let oldest =
+                                if listener == Listener::PEERS { tls.unauthenticated.admit(now, conn) } else { None };
                             if let Some(oldest) = oldest {
                                 self.fail(now, oldest, "too many handshakes are pending", ports);
                             }
@@ -391,8 +366,7 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
             NetEvent::Dialled { token, conn, .. } => match tls.keys.current().outbound.clone() {
                 None => self.dispatch(now, event, ports),
                 // The server name is a placeholder and is not checked. The certificate identifies the node.
-                Some(config) => match ClientConnection::new(config, IpAddr::V4(Ipv4Addr::UNSPECIFIED).into())
-                {
+                Some(config) => match ClientConnection::new(config, IpAddr::V4(Ipv4Addr::UNSPECIFIED).into()) {
                     Ok(session) => {
                         tls.insert(now, conn, session.into(), ConnState::Dialled { token });
                         find_conn(&mut tls.connections, conn).expect("just seated").flush(ports);
@@ -400,15 +374,11 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
                     Err(_) => ports.close(conn),
                 },
             },
-            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => {
-                self.on_ciphertext(now, conn, bytes, ports)
-            }
+            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => self.on_ciphertext(now, conn, bytes, ports),
             NetEvent::Sent { conn, buffer } if self.is_tls(conn) => {
                 self.on_ciphertext_sent(now, conn, buffer, ports);
             }
-            NetEvent::Closed { conn, reason } if self.is_tls(conn) => {
-                self.on_closed(now, conn, reason, ports)
-            }
+            NetEvent::Closed { conn, reason } if self.is_tls(conn) => self.on_closed(now, conn, reason, ports),
             event => self.dispatch(now, event, ports),
         }
     }
@@ -461,10 +431,8 @@ impl TlsState {
         if self.connections.len() <= slot {
             self.connections.resize_with(slot + 1, || None);
         }
-        let is_peer = matches!(
-            state,
-            ConnState::Dialled { .. } | ConnState::Accepted { listener: Listener::PEERS, .. }
-        );
+        let is_peer =
+            matches!(state, ConnState::Dialled { .. } | ConnState::Accepted { listener: Listener::PEERS, .. });
         let (pending_buffer, spare_buffer) = (None, Vec::new());
         let tls_conn = TlsConn {
             conn,
@@ -503,10 +471,7 @@ impl TlsConn {
     /// Returns false if the budget has no room for this session and its output. Peers have limits of their own.
     fn charge_to(&mut self, budget: &Budget) -> bool {
         let bytes = self.memory_bytes()
-            + self
-                .pending_buffer
-                .as_ref()
-                .map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());
+            + self.pending_buffer.as_ref().map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());
         self.is_peer || self.charge.get_or_insert_with(|| budget.charge()).grow_to(bytes)
     }
 
@@ -542,8 +507,7 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
     }
 
     fn tls_bytes(&self, conn: ConnId) -> usize {
-        let tls_conn =
-            self.tls.as_deref().and_then(|tls| tls.connections.get(conn.slot as usize)?.as_deref());
+        let tls_conn = self.tls.as_deref().and_then(|tls| tls.connections.get(conn.slot as usize)?.as_deref());
         tls_conn.filter(|tls_conn| tls_conn.conn == conn).map_or(0, TlsConn::memory_bytes)
     }
 

@@ -33,8 +33,7 @@ impl Port {
 
     /// The configuration key of the port's address.
     pub fn config_key(self) -> &'static str {
-        ["native", "zk", "zk-tls", "etcd", "consul", "consul-tls", "consul-dns", "admin", "peer"]
-            [self as usize]
+        ["native", "zk", "zk-tls", "etcd", "consul", "consul-tls", "consul-dns", "admin", "peer"][self as usize]
     }
 }
 

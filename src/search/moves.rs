@@ -100,15 +100,10 @@ struct World<'a> {
 impl<'a> World<'a> {
     fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>, String> {
         let mut rng = Rng::new(seed);
-        let settings = Settings {
-            doors_toml: "etcd = \"127.0.0.1:2379\"".into(),
-            files: Vec::new(),
-            peer_secret: "s".repeat(32),
-        };
-        let clusters = [
-            SimCluster::new(settings.clone(), rng.next_u64())?,
-            SimCluster::with_movers(settings, rng.next_u64())?,
-        ];
+        let settings =
+            Settings { doors_toml: "etcd = \"127.0.0.1:2379\"".into(), files: Vec::new(), peer_secret: "s".repeat(32) };
+        let clusters =
+            [SimCluster::new(settings.clone(), rng.next_u64())?, SimCluster::with_movers(settings, rng.next_u64())?];
         let (movers, clients) = (Movers::new(&clusters[TARGET]), clients::create_all(&mut rng));
         let (now, oracle, phase) = (Nanos(0), Oracle::default(), Phase::None);
         Ok(World {
@@ -149,10 +144,7 @@ impl<'a> World<'a> {
         }
         let phase = self.move_state().phase;
         if std::mem::replace(&mut self.phase, phase) != phase {
-            self.record(
-                format!("times in the phase {phase:?}"),
-                self.clusters[TARGET].newest_state().kv().revision(),
-            );
+            self.record(format!("times in the phase {phase:?}"), self.clusters[TARGET].newest_state().kv().revision());
         }
         Ok(())
     }
@@ -191,11 +183,7 @@ impl<'a> World<'a> {
         }
         // Without faults, the move must make progress from any phase, in both directions.
         for phase in [Phase::Following, Phase::Leading, Phase::Following] {
-            self.run_until(
-                &format!("the phase {phase:?}"),
-                |world| world.phase == phase,
-                World::next_command,
-            )?;
+            self.run_until(&format!("the phase {phase:?}"), |world| world.phase == phase, World::next_command)?;
         }
         self.clients.iter_mut().for_each(Client::stop);
         let is_finished = |world: &World<'_>| {
@@ -209,8 +197,7 @@ impl<'a> World<'a> {
         if let Some(difference) = comparison.differences.first() {
             return Err(format!("a sampled read differs: {difference}"));
         }
-        for (label, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)])
-        {
+        for (label, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)]) {
             *self.stats.entry(label.into()).or_default() += count;
         }
         let nodes: Vec<u8> = (1..=INITIAL_NODES).collect();
@@ -300,9 +287,7 @@ impl<'a> World<'a> {
                 self.movers.frozen_node = is_active.then_some(node);
             }
             Fault::Disconnect => self.movers.is_disconnected = is_active,
-            Fault::Delay(millis) => {
-                self.movers.delay = Nanos::from_millis(if is_active { millis } else { 0 })
-            }
+            Fault::Delay(millis) => self.movers.delay = Nanos::from_millis(if is_active { millis } else { 0 }),
             Fault::DropWatchEvent => self.movers.drops_event = is_active,
         }
         Ok(())

@@ -102,11 +102,7 @@ fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Cover
     search.finish()
 }
 
-fn search_processes(
-    cluster: &mut ProcessCluster,
-    args: &Args,
-    coverage: &mut Coverage,
-) -> Result<(), String> {
+fn search_processes(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
     let mut search = Search::new(cluster, coverage, args.seed, &args.protocol)?;
     let started = Instant::now();
     while !should_stop(started, args.seconds, search.coverage) {

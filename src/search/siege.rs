@@ -48,8 +48,7 @@ pub fn run(args: Args) -> Result<(), String> {
 }
 
 fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
-    let ports =
-        [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
+    let ports = [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
     let targets = ports.map(|(protocol, port)| Target {
         protocol,
         addresses: MEMBERS.map(|node| cluster.address(node, port)).into(),
@@ -91,10 +90,7 @@ fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage)
     }
     let reports = clients.stop()?;
     reports.iter().for_each(|report| println!("well-behaved {report}"));
-    println!(
-        "cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member",
-        corpus.len()
-    );
+    println!("cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member", corpus.len());
     println!("all members have the digest {:032x}", search.finish()?);
     reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms)))
 }

@@ -54,14 +54,7 @@ impl FaultAtlas {
 
     /// The atlas for `node`, which is one of the founders 1 to `members` or joins them later.
     pub fn new(node: NodeId, members: u8, seed: u64, wipeable_node: Option<NodeId>) -> FaultAtlas {
-        FaultAtlas {
-            node,
-            members,
-            seed,
-            policy: DamagePolicy::Minority,
-            wipeable_node,
-            durable_index: Index(0),
-        }
+        FaultAtlas { node, members, seed, policy: DamagePolicy::Minority, wipeable_node, durable_index: Index(0) }
     }
 
     /// Whether this node is in the minority that may lose the region.
@@ -77,10 +70,7 @@ impl FaultAtlas {
                 // and `| 1` keeps all others above it.
                 let weight = |node: NodeId| match self.wipeable_node == Some(node) {
                     true => 0,
-                    false => {
-                        mix(self.seed ^ region.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(node.0) << 56)
-                            | 1
-                    }
+                    false => mix(self.seed ^ region.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(node.0) << 56) | 1,
                 };
                 let own_weight = weight(self.node);
                 let lighter_nodes =
@@ -137,9 +127,7 @@ impl FaultAtlas {
                 Zone::Both => index <= self.durable_index.0 && self.allows(index << 8 | 2),
                 Zone::Frames | Zone::States => false,
             },
-            Region::State(sequence) => {
-                self.zone(1 << 40 | sequence) == Zone::States && self.allows(sequence << 8 | 4)
-            }
+            Region::State(sequence) => self.zone(1 << 40 | sequence) == Zone::States && self.allows(sequence << 8 | 4),
         }
     }
 
@@ -230,9 +218,7 @@ mod tests {
     #[test]
     fn different_regions_fall_on_different_nodes() {
         let faulty_nodes: std::collections::BTreeSet<u8> = (0..100)
-            .flat_map(|region| {
-                (1..=3).filter(move |&n| FaultAtlas::new(NodeId(n), 3, 5, None).allows(region))
-            })
+            .flat_map(|region| (1..=3).filter(move |&n| FaultAtlas::new(NodeId(n), 3, 5, None).allows(region)))
             .collect();
         assert_eq!(faulty_nodes.len(), 3);
     }

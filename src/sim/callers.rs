@@ -270,8 +270,7 @@ impl World {
     /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds `OUTAGE_START`.
     pub(super) fn stop_one_server(&mut self, elapsed: Nanos) {
         let is_due = self.swarm.has_consul_clients && elapsed > OUTAGE_START;
-        let Some(callers) = self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage)
-        else {
+        let Some(callers) = self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage) else {
             return;
         };
         callers.has_tried_outage = true;
@@ -306,8 +305,7 @@ impl World {
         let leader_epoch = process.core.order.replica().leader_epoch();
         let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
         let Some(catalog_oracle) = self.catalog_oracle() else { return };
-        (catalog_oracle.stable_since, catalog_oracle.is_quiescing) =
-            (stable_since, phase >= Phase::Converging);
+        (catalog_oracle.stable_since, catalog_oracle.is_quiescing) = (stable_since, phase >= Phase::Converging);
         catalog_oracle.server_stopped_at = stopped_server.map(|(_, since)| since);
         leader_epoch.into_iter().for_each(|epoch| catalog_oracle.on_leader(epoch, now));
         if let Err(error) = catalog_oracle.check_state(node, state, now) {
@@ -320,8 +318,7 @@ impl World {
         let Some(callers) = &mut self.callers else { return };
         let Some(process) = &mut self.machines[usize::from(node.0) - 1].process else { return };
         let batches = process.core.apply.take_recorded_batches();
-        let latest =
-            |callers: &Callers| (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid);
+        let latest = |callers: &Callers| (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid);
         let before = latest(callers);
         let result = batches.iter().try_for_each(|batch| callers.shared.oracle.apply_batch(batch));
         if latest(callers) > before {
@@ -353,9 +350,7 @@ impl World {
 
     pub(super) fn check_callers(&self) -> Verdict {
         let Some(callers) = &self.callers else { return Ok(()) };
-        if let Some(missed_event) =
-            callers.slots.values().find_map(|slot| slot.client.missed_event(&callers.shared))
-        {
+        if let Some(missed_event) = callers.slots.values().find_map(|slot| slot.client.missed_event(&callers.shared)) {
             return Err(format!("26: {missed_event}"));
         }
         for machine in &self.machines {
@@ -392,16 +387,14 @@ impl World {
                 slot.state = DialState::Disconnected
             }
             DialState::Connected(_)
-                if slot.client.is_waiting()
-                    && now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT =>
+                if slot.client.is_waiting() && now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT =>
             {
                 self.disconnect_caller(slot, shared);
             }
             DialState::Connected(_) if should_disconnect => self.disconnect_caller(slot, shared),
             DialState::Connected(_) if slot.client.conn().is_ready => {
                 // Clients slow down once the run has enough responses.
-                let is_active =
-                    phase < Phase::Converging && (shared.stats.replies < REPLY_TARGET || is_sampled);
+                let is_active = phase < Phase::Converging && (shared.stats.replies < REPLY_TARGET || is_sampled);
                 let out = slot.client.next_requests(now, shared, is_active);
                 slot.outbox.extend_from_slice(&out);
                 self.flush_caller(slot);
@@ -418,9 +411,7 @@ impl World {
             && !slot.outbox.is_empty()
         {
             slot.is_sending = true;
-            self.net
-                .for_node(machine(slot.client.conn().client_id))
-                .send(conn, std::mem::take(&mut slot.outbox));
+            self.net.for_node(machine(slot.client.conn().client_id)).send(conn, std::mem::take(&mut slot.outbox));
         }
     }
 

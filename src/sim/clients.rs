@@ -102,9 +102,8 @@ pub struct Clients {
 
 impl Clients {
     pub fn new(mut rng: Rng, options: ClientOptions, nodes: &[NodeId]) -> Clients {
-        let clients = (0..options.count)
-            .map(|_| Client { state: State::Idle, node: *rng.pick(nodes), sequence: 0 })
-            .collect();
+        let clients =
+            (0..options.count).map(|_| Client { state: State::Idle, node: *rng.pick(nodes), sequence: 0 }).collect();
         Clients {
             clients,
             retried_ops: BTreeSet::new(),
@@ -144,8 +143,7 @@ impl Clients {
         if let State::Retrying { operation, request } = self.clients[client].state {
             self.last_request_id += 1;
             self.retries += 1;
-            let request =
-                Request { request_id: self.last_request_id, node: self.clients[client].node, ..request };
+            let request = Request { request_id: self.last_request_id, node: self.clients[client].node, ..request };
             let deadline = now.plus(self.options.timeout);
             self.clients[client].state = State::Waiting { operation, request, deadline };
             return (Some(request), deadline);
@@ -174,15 +172,7 @@ impl Clients {
         let node = self.clients[client].node;
         if self.rng.chance(self.options.read_chance) {
             let is_local = self.rng.chance(self.options.local_read_chance);
-            return Request {
-                client,
-                request_id,
-                node,
-                register,
-                op: RegisterOp::Read,
-                is_local,
-                sequence: 0,
-            };
+            return Request { client, request_id, node, register, op: RegisterOp::Read, is_local, sequence: 0 };
         }
         self.next_value += 1;
         let to = self.next_value;
@@ -217,14 +207,7 @@ impl Clients {
 
     /// Records a response: the register's previous value and the new revision. Returns false if the client no longer waits for
     /// it.
-    pub fn on_reply(
-        &mut self,
-        now: Nanos,
-        target: RequestRef,
-        boot: u64,
-        previous: u64,
-        revision: u64,
-    ) -> bool {
+    pub fn on_reply(&mut self, now: Nanos, target: RequestRef, boot: u64, previous: u64, revision: u64) -> bool {
         let State::Waiting { operation, request, .. } = self.clients[target.client].state else {
             return false;
         };
@@ -336,9 +319,7 @@ impl Clients {
             };
             let is_future_write = write.reply.is_some_and(|reply| reply.revision > read.revision);
             if write.register != read.register || is_future_write {
-                return Err(format!(
-                    "a local read shows another register or a later write: {read:?}, {write:?}"
-                ));
+                return Err(format!("a local read shows another register or a later write: {read:?}, {write:?}"));
             }
         }
         Ok(())

@@ -51,10 +51,8 @@ impl SimThreads {
             layout(cores, cores, PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
         stages.dedup(); // One edge is enough.
         let waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
-        let threads = stages
-            .into_iter()
-            .map(|stages| SimThread { stages, waker: waker(), deadline: Nanos::MAX })
-            .collect();
+        let threads =
+            stages.into_iter().map(|stages| SimThread { stages, waker: waker(), deadline: Nanos::MAX }).collect();
         SimThreads { threads, real_edge }
     }
 
@@ -77,9 +75,7 @@ impl SimThreads {
 
     /// Wakes the thread of a stage that has received an external event.
     pub fn wake(&self, stage: Stage) {
-        self.thread_index(Endpoint::Stage(stage))
-            .into_iter()
-            .for_each(|index| self.threads[index].waker.wake());
+        self.thread_index(Endpoint::Stage(stage)).into_iter().for_each(|index| self.threads[index].waker.wake());
     }
 
     /// Runs a random subset of the runnable threads.

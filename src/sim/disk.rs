@@ -351,8 +351,7 @@ impl VirtualDisk {
             latency_us += self.rng.below(1_000_000);
         }
         let mut completes_at = self.now.plus(Nanos(latency_us * 1000));
-        if let (Some(until), DiskOp::Write { file: File::Segment(_), .. }) =
-            (self.options.delay_writes_until, &op)
+        if let (Some(until), DiskOp::Write { file: File::Segment(_), .. }) = (self.options.delay_writes_until, &op)
             && self.rng.chance(0.5)
         {
             completes_at = completes_at.max(until);
@@ -375,12 +374,8 @@ impl VirtualDisk {
                 let result = self.finish_read(file, offset, buf.bytes_mut());
                 DiskEvent::Read { token, result: result.map(|()| buf.freeze()) }
             }
-            DiskOp::Create { file, len } => {
-                DiskEvent::Created { token, result: self.finish_create(file, len) }
-            }
-            DiskOp::Truncate { file, len } => {
-                DiskEvent::Written { token, result: self.finish_truncate(file, len) }
-            }
+            DiskOp::Create { file, len } => DiskEvent::Created { token, result: self.finish_create(file, len) },
+            DiskOp::Truncate { file, len } => DiskEvent::Written { token, result: self.finish_truncate(file, len) },
             DiskOp::PunchHoles { file, ranges } => {
                 ranges.into_iter().for_each(|range| self.punch_hole(file, range));
                 DiskEvent::Written { token, result: Ok(()) }
@@ -412,8 +407,7 @@ impl VirtualDisk {
             Some(image) if file.can_grow() => {
                 let extra_bytes = (offset as usize + bytes.len()).saturating_sub(image.len());
                 let (first, end) = (offset as usize / PAGE, (offset as usize + bytes.len()) / PAGE);
-                if !self.has_space(extra_bytes + self.holes.range((file, first)..(file, end)).count() * PAGE)
-                {
+                if !self.has_space(extra_bytes + self.holes.range((file, first)..(file, end)).count() * PAGE) {
                     return Err(fault("no space left on device"));
                 }
             }
@@ -429,9 +423,7 @@ impl VirtualDisk {
         let misdirected = self.rng.chance(self.options.misdirected_write);
         if (lost || misdirected) && self.can_lose(file, offset, bytes) {
             self.record_durable(file, offset, bytes); // The node sees the write succeed.
-            if misdirected
-                && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len())
-            {
+            if misdirected && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len()) {
                 self.fault_stats.misdirected += 1;
                 self.corrupted_files.insert(file);
                 self.persist(file, offset, bytes, |_| true);

@@ -50,10 +50,7 @@ impl DurabilityRecord {
         predicate: &impl Fn(&DurabilityRecord) -> bool,
     ) -> bool {
         self.incarnation == incarnation && predicate(self)
-            || self
-                .previous
-                .as_ref()
-                .is_some_and(|previous| previous.any_for_incarnation(incarnation, predicate))
+            || self.previous.as_ref().is_some_and(|previous| previous.any_for_incarnation(incarnation, predicate))
     }
 
     /// Switches to `old`, the record of the copy from which the disk was restored.
@@ -63,11 +60,7 @@ impl DurabilityRecord {
 
     /// The record of this member's disk, or of the current disk if the member's incarnation is unknown.
     pub fn for_member(&self, member: &Member) -> Option<&DurabilityRecord> {
-        if member.incarnation == Incarnation::UNKNOWN {
-            Some(self)
-        } else {
-            self.for_incarnation(member.incarnation)
-        }
+        if member.incarnation == Incarnation::UNKNOWN { Some(self) } else { self.for_incarnation(member.incarnation) }
     }
 
     /// Records a write that landed completely or was reported as complete.

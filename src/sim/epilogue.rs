@@ -63,8 +63,7 @@ impl World {
         let node = *self.fault_rng.pick(&candidates);
         let machine = &self.machines[usize::from(node.0) - 1];
         let last_index = machine.process.as_ref().expect("just seen").core.order.replica().durable();
-        self.epilogue.disk_image =
-            Some((node, machine.disk.serial, last_index, machine.disk.capture_image()));
+        self.epilogue.disk_image = Some((node, machine.disk.serial, last_index, machine.disk.capture_image()));
         // Restart the node, so that the cluster sees the boot count that follows the copy's.
         if self.fault_rng.chance(0.5) {
             self.kill(node, false);
@@ -101,8 +100,7 @@ impl World {
         {
             return false;
         }
-        let acked =
-            self.machines[usize::from(leader.0) - 1].replica().map(|replica| replica.acked_commit(member));
+        let acked = self.machines[usize::from(leader.0) - 1].replica().map(|replica| replica.acked_commit(member));
         if acked.is_none_or(|index| index <= last_index) {
             self.epilogue.disk_image = Some((node, serial, last_index, disk_image)); // Wait until the leader knows of later batches.
             return true;
@@ -137,12 +135,7 @@ impl World {
 
     /// Cuts the power of all nodes. One restarts with an old disk and therefore a shorter log. The others restart with damaged
     /// base snapshots. Together they still have all data, so the cluster must recover (invariant 32).
-    fn restore_and_damage_snapshots(
-        &mut self,
-        node: NodeId,
-        last_index: Index,
-        disk_image: &DiskImage,
-    ) -> bool {
+    fn restore_and_damage_snapshots(&mut self, node: NodeId, last_index: Index, disk_image: &DiskImage) -> bool {
         let nodes: Vec<NodeId> =
             self.machines.iter().filter(|machine| machine.should_run).map(|machine| machine.id).collect();
         let others: Vec<(NodeId, Index)> = self
@@ -150,17 +143,11 @@ impl World {
             .map(|(id, _, replica)| (id, replica.log().base().index))
             .filter(|(id, _)| *id != node)
             .collect();
-        let has_same_config =
-            self.replicas().all(|(_, _, replica)| replica.log().config_index() <= last_index);
-        if nodes.len() != 3
-            || !has_same_config
-            || others.iter().any(|(_, base)| base.0 == 0 || *base > last_index)
-        {
+        let has_same_config = self.replicas().all(|(_, _, replica)| replica.log().config_index() <= last_index);
+        if nodes.len() != 3 || !has_same_config || others.iter().any(|(_, base)| base.0 == 0 || *base > last_index) {
             return false;
         }
-        self.log(|| {
-            format!("an old copy of node {node}'s disk is put back, and {others:?} lose their snapshots")
-        });
+        self.log(|| format!("an old copy of node {node}'s disk is put back, and {others:?} lose their snapshots"));
         nodes.iter().for_each(|&id| self.kill(id, true));
         self.oracles.forget(node);
         self.machine(node).disk.restore(disk_image.clone());
@@ -216,8 +203,7 @@ impl World {
             }
             // The batch must follow the last membership change. Otherwise the nodes would wait for a former member's copy.
             let is_config_change = |header: &BatchHeader| header.flags & flag::CONFIG != 0;
-            let last_config =
-                recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
+            let last_config = recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
             low = low
                 .max(recovery.superblock.hard_state.base.index)
                 .max(last_config.map_or(Index(0), |header| header.index));
@@ -278,9 +264,8 @@ impl World {
             let Some(process) = &machine.process else { continue };
             let replica = process.core.order.replica();
             // A node that is still starting, or has not reached the batch, has not found the damage yet.
-            let is_leader = replica.is_leader()
-                && !replica.is_loading_state()
-                && process.core.apply.applied() >= lost_index;
+            let is_leader =
+                replica.is_leader() && !replica.is_loading_state() && process.core.apply.applied() >= lost_index;
             if is_leader || replica.last_index() < lost_index {
                 let (node, last_index) = (machine.id, replica.last_index());
                 let is_leader = if is_leader { "leads" } else { "does not lead" };
@@ -307,9 +292,7 @@ impl World {
             self.enter_phase(Phase::Finished);
         } else {
             let message = self.busy_reason();
-            self.fail(format!(
-                "19: committed data is lost and no node can lead, but none reports it: {message}"
-            ));
+            self.fail(format!("19: committed data is lost and no node can lead, but none reports it: {message}"));
         }
         true
     }
@@ -332,10 +315,8 @@ impl World {
                 let is_intact = match decode_root(&disk.contents()[&file]) {
                     Some(root) => {
                         let base = Base { index, ..Base::default() };
-                        checkpoints::load(base, &root, |file, offset, buf| {
-                            BlockingDisk::read(disk, file, offset, buf)
-                        })
-                        .is_ok()
+                        checkpoints::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
+                            .is_ok()
                     }
                     None => journal::snapshot::verify_file(disk, CLUSTER, file, |_| {}).is_ok(),
                 };
@@ -356,12 +337,7 @@ impl World {
             None => machine.disk.has_batch(lost_index, epoch),
             // Leftovers from an earlier use of a segment do not count.
             Some(process) => process.core.store.log().location(lost_index).is_some_and(|location| {
-                machine.disk.has_batch_at(
-                    File::Segment(location.file),
-                    location.page as usize,
-                    lost_index,
-                    epoch,
-                )
+                machine.disk.has_batch_at(File::Segment(location.file), location.page as usize, lost_index, epoch)
             }),
         };
         lost_index > self.oracles.commit_index() && !self.machines.iter().any(has_batch)

@@ -325,10 +325,7 @@ mod tests {
         for seed in 0..500 {
             let swarm = SwarmConfig::random(&mut Rng::new(seed));
             assert_eq!(swarm.params.validate(), Ok(()));
-            assert!(
-                swarm.enabled_faults.contains(&Fault::Crash)
-                    || swarm.enabled_faults.contains(&Fault::PowerLoss)
-            );
+            assert!(swarm.enabled_faults.contains(&Fault::Crash) || swarm.enabled_faults.contains(&Fault::PowerLoss));
             assert!(!swarm.enabled_faults.contains(&Fault::Wipe) || swarm.voters > 1);
             seen.extend(swarm.enabled_faults);
         }

@@ -90,11 +90,9 @@ impl World {
             true => target_replica.verifies_keys() && self.machines.iter().all(reports_keys),
             false => has_keys(target_replica) && target_replica.feature_level >= LIMITS_LEVEL,
         };
-        let is_open =
-            |member: &&Member| member.incarnation == Incarnation::UNKNOWN && member.id != disk_owner.id;
+        let is_open = |member: &&Member| member.incarnation == Incarnation::UNKNOWN && member.id != disk_owner.id;
         let id = target_replica.config().members().iter().find(is_open).map_or(NodeId(9), |member| member.id);
-        let forged_id =
-            is_protected.then(|| MemberId { id, incarnation: Incarnation(self.fault_rng.next_u64()) })?;
+        let forged_id = is_protected.then(|| MemberId { id, incarnation: Incarnation(self.fault_rng.next_u64()) })?;
         let config = Membership::new(vec![Member::new(forged_id.id, forged_id.incarnation, Role::Voter, "")]);
         let mut claim = Vec::new();
         Msg::Membership { epoch: Epoch(1 << 20), index: Index(1 << 40), config }.encode(&mut claim);
@@ -116,10 +114,8 @@ impl World {
             outbox = query.encode();
             Attack::AdminCommand(query)
         } else {
-            let member = self
-                .pick_member_with_key(target)
-                .filter(|member| *member != disk)
-                .map(|member| (member, Vec::new()));
+            let member =
+                self.pick_member_with_key(target).filter(|member| *member != disk).map(|member| (member, Vec::new()));
             let Some((member, claim)) = self.forge_membership(target, disk).or(member) else { return false };
             let messages = [&claim, messages].concat();
             let hello = auth.sign_hello(Hello { from: member, ..hello });
@@ -138,8 +134,7 @@ impl World {
 
     fn flush_exchange(&mut self, index: usize, conn: ConnId) {
         let outsiders = self.outsiders.as_mut();
-        let Some(exchange) = outsiders.and_then(|outsiders| outsiders.exchanges.get_mut(&(index, conn)))
-        else {
+        let Some(exchange) = outsiders.and_then(|outsiders| outsiders.exchanges.get_mut(&(index, conn))) else {
             return;
         };
         if exchange.can_send && !exchange.outbox.is_empty() {
@@ -159,11 +154,7 @@ impl World {
                 conn
             }
             OwnedNetEvent::Sent { conn, .. } => {
-                outsiders
-                    .exchanges
-                    .get_mut(&(index, conn))
-                    .into_iter()
-                    .for_each(|exchange| exchange.can_send = true);
+                outsiders.exchanges.get_mut(&(index, conn)).into_iter().for_each(|exchange| exchange.can_send = true);
                 conn
             }
             OwnedNetEvent::Closed { conn, .. } => {
@@ -188,9 +179,7 @@ impl World {
             let is_member = log.configs().iter().any(|(_, config)| config.contains(disk));
             let has_keys = log.config_for(process.core.order.replica().commit()).1.has_keys();
             if has_keys && !is_member || sender.is_some_and(|sender| sender != disk.id) {
-                return self.fail(format!(
-                    "node {node} takes an order of {disk}, for one of node {sender:?}: {page}"
-                ));
+                return self.fail(format!("node {node} takes an order of {disk}, for one of node {sender:?}: {page}"));
             }
         }
     }
@@ -204,8 +193,7 @@ impl Exchange {
                     self.inbox.strip_prefix(CHALLENGE_PREFIX).and_then(|challenge| challenge.first_chunk())
                 {
                     let Authenticator { secrets, key, .. } = &self.auth;
-                    self.outbox =
-                        query.challenge_response(self.target, challenge, secrets.as_ref(), key.as_deref());
+                    self.outbox = query.challenge_response(self.target, challenge, secrets.as_ref(), key.as_deref());
                     self.inbox.clear();
                 } else if let Ok(Some(response)) = decode_response(&self.inbox) {
                     *rejected += u64::from(response.starts_with(b"{\"error\""));

@@ -186,8 +186,7 @@ impl World {
             FaultStep::AcceptConnections => self.net.refusing_node = None,
             FaultStep::MaybeIsolate(node) => {
                 if self.phase == Phase::Faults && self.fault_rng.chance(0.5) {
-                    let duration =
-                        Nanos::from_millis(self.fault_rng.between(1, 2 * self.swarm.election_timeout_ms));
+                    let duration = Nanos::from_millis(self.fault_rng.between(1, 2 * self.swarm.election_timeout_ms));
                     self.isolate(&[node], duration);
                 }
             }
@@ -234,9 +233,7 @@ impl World {
             FaultStep::RestartFollowers(leader, other) if self.is_fault_phase() => {
                 self.restart_followers(leader, other)
             }
-            FaultStep::TransferBack(_)
-            | FaultStep::PartitionFollower(..)
-            | FaultStep::RestartFollowers(..) => {}
+            FaultStep::TransferBack(_) | FaultStep::PartitionFollower(..) | FaultStep::RestartFollowers(..) => {}
             FaultStep::Rollback { node, disk_serial: serial, file, page, old_bytes } => {
                 let is_fault_phase = self.phase == Phase::Faults;
                 let disk = &mut self.machine(node).disk;
@@ -261,13 +258,12 @@ impl World {
     /// Prevents torn writes on the other disks while a lost disk is being replaced. They may hold the last copies of a batch, and
     /// no node could determine whether it was acknowledged. With five voters, one more disk may still tear writes.
     fn protect_last_copies(&mut self) {
-        let is_rejoining = |node| {
-            self.pending_changes.iter().any(|(other, role)| *other == node && *role == Some(Role::Voter))
-        };
+        let is_rejoining =
+            |node| self.pending_changes.iter().any(|(other, role)| *other == node && *role == Some(Role::Voter));
         let wiped_node = self.swarm.wipeable_node.filter(|&node| is_rejoining(node));
         for machine in &mut self.machines {
-            let can_tear = self.swarm.voters > 3
-                && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
+            let can_tear =
+                self.swarm.voters > 3 && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
             machine.disk.persists_all_writes =
                 wiped_node.is_some_and(|wiped_node| wiped_node != machine.id) && !can_tear;
         }
@@ -302,12 +298,7 @@ impl World {
         self.cut_links(links, duration);
     }
 
-    fn cut_links_where(
-        &mut self,
-        nodes: &[NodeId],
-        duration: Nanos,
-        should_cut: impl Fn(usize, usize) -> bool,
-    ) {
+    fn cut_links_where(&mut self, nodes: &[NodeId], duration: Nanos, should_cut: impl Fn(usize, usize) -> bool) {
         let mut links = Vec::new();
         for (n, a) in nodes.iter().enumerate() {
             links.extend(nodes.iter().enumerate().filter(|(m, _)| should_cut(n, *m)).map(|(_, b)| (*a, *b)));
@@ -474,9 +465,7 @@ impl World {
         let pending: Vec<(NodeId, Option<Role>)> = self.pending_changes.iter().copied().collect();
         let is_done = |count: &usize| {
             let prefix = &pending[..*count];
-            prefix
-                .iter()
-                .all(|(node, _)| prefix.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied))
+            prefix.iter().all(|(node, _)| prefix.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied))
         };
         if let Some(done_count) = (1..=pending.len()).rev().find(is_done) {
             for (node, role) in self.pending_changes.drain(..done_count).collect::<Vec<_>>() {

@@ -17,9 +17,8 @@ impl World {
             let Some(process) = &mut machine.process else { continue };
             let node = process.core.order.replica();
             let others = || current_config.members().iter().filter(|member| member.id != node.node_id());
-            let is_known = |member: &Member| {
-                node.config().contains(MemberId { id: member.id, incarnation: member.incarnation })
-            };
+            let is_known =
+                |member: &Member| node.config().contains(MemberId { id: member.id, incarnation: member.incarnation });
             if !has_leader && node.log().first_unknown().is_some() {
                 process.core.peers.set_trusted_peers(machine.peer_addresses.clone());
             } else if !node.is_joining() && !others().any(is_known) {
@@ -38,8 +37,7 @@ impl World {
         let (now, swarm, seed) = (self.now, self.swarm.clone(), self.fault_rng.next_u64());
         let has_doors = self.session_clients.is_some() || self.callers.is_some();
         let max_level = self.pick_build_level(node);
-        let addresses =
-            self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
+        let addresses = self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
         let machine = self.machine(node);
         (machine.max_level, machine.peer_addresses) = (max_level, addresses);
         machine.boot += 1;
@@ -54,12 +52,8 @@ impl World {
                 let process = machine.process.as_ref().expect("just opened");
                 // Skip the check after misdirected I/O, which may have hit a frame that recovery repaired.
                 if machine.disk.fault_stats.misdirected == misdirected_before
-                    && let Err(error) = self.oracles.check_recovery(
-                        node,
-                        process.core.store.log(),
-                        report.watermark,
-                        &machine.disk,
-                    )
+                    && let Err(error) =
+                        self.oracles.check_recovery(node, process.core.store.log(), report.watermark, &machine.disk)
                 {
                     return self.fail(error);
                 }
@@ -124,10 +118,7 @@ impl World {
         self.net.now = self.now;
         self.net.stop(node, power_loss);
         let now = self.now;
-        self.catalog_oracle()
-            .filter(|_| power_loss)
-            .into_iter()
-            .for_each(|oracle| oracle.power_lost_at = now);
+        self.catalog_oracle().filter(|_| power_loss).into_iter().for_each(|oracle| oracle.power_lost_at = now);
         for client in idle_clients {
             self.schedule(Nanos::from_millis(1), Event::Client(client));
         }

@@ -35,8 +35,8 @@ use crate::disk::VirtualDisk;
 use crate::faults::SwarmConfig;
 use crate::impostors::{self, FakeAdmin};
 use crate::net::{
-    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent, address,
-    as_caller, as_session_client, node_at,
+    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent, address, as_caller,
+    as_session_client, node_at,
 };
 use crate::probes;
 use crate::targeted_faults::ObservedState;
@@ -327,11 +327,8 @@ impl Process {
         let (in_flight, channels) = (&mut self.in_flight[edge_index], &mut self.edges[edge_index]);
         let (kind, payload) = match request.op {
             RegisterOp::Read => {
-                let free_slots = if request.is_local {
-                    channels.to_apply.free_slots()
-                } else {
-                    channels.to_order.free_slots()
-                };
+                let free_slots =
+                    if request.is_local { channels.to_apply.free_slots() } else { channels.to_order.free_slots() };
                 if free_slots == 0 {
                     return false;
                 }
@@ -400,12 +397,8 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Ed
         wall_ms: || 0,
         read_file: |_| Err(String::new()),
     };
-    let config = || consul::Config {
-        seed: origin.0,
-        hooks: Some(hooks),
-        loopback_checks: true,
-        ..consul::Config::default()
-    };
+    let config =
+        || consul::Config { seed: origin.0, hooks: Some(hooks), loopback_checks: true, ..consul::Config::default() };
     let consul = swarm.has_consul_clients.then(|| consul::Consul::new(0, Arc::new(config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };

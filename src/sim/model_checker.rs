@@ -201,8 +201,7 @@ impl Model {
             }
             if self.remaining.crashes > 0 {
                 actions.extend(
-                    (0..=member.appends.len())
-                        .map(|persisted_writes| Action::Crash { node, persisted_writes }),
+                    (0..=member.appends.len()).map(|persisted_writes| Action::Crash { node, persisted_writes }),
                 );
             }
             if self.remaining.wipes > 0 && node + 1 == count {
@@ -244,8 +243,7 @@ impl Model {
             }
             Action::SaveHardState(node) => {
                 let member = &mut self.members[node];
-                member.hard_state =
-                    member.pending_hard_states.pop_front().expect("offered only if there is one");
+                member.hard_state = member.pending_hard_states.pop_front().expect("offered only if there is one");
                 let hard_state = member.hard_state.clone();
                 member.replica.on_hard_state_saved(member.now, &hard_state);
                 self.process_effects(node)
@@ -309,17 +307,8 @@ impl Model {
                     stateless: false,
                     leftover_snapshots: Vec::new(),
                     hard_state: member.hard_state.clone(),
-                    headers: member
-                        .log
-                        .iter()
-                        .map(|batch| (Some(*batch.header()), SlotState::Present))
-                        .collect(),
-                    configs: member
-                        .log
-                        .iter()
-                        .filter(|batch| batch.has_flag(flag::CONFIG))
-                        .cloned()
-                        .collect(),
+                    headers: member.log.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect(),
+                    configs: member.log.iter().filter(|batch| batch.has_flag(flag::CONFIG)).cloned().collect(),
                 };
                 member.replica = start_replica(options(node), recovered, member.now);
                 // Supply the batches that the restarted replica would read from disk.
@@ -338,8 +327,7 @@ impl Model {
                 member.appends.clear();
                 member.pending_hard_states.clear();
                 // A disk that is formatted for joining has a new incarnation and no configuration.
-                member.hard_state =
-                    HardState { incarnation: Incarnation(100 + count as u64), ..HardState::default() };
+                member.hard_state = HardState { incarnation: Incarnation(100 + count as u64), ..HardState::default() };
                 let recovered = RecoveredState {
                     hard_state: member.hard_state.clone(),
                     headers: vec![],
@@ -395,9 +383,7 @@ impl Model {
                     }
                     self.links[node * count + usize::from(to.0) - 1].push_back(msg);
                 }
-                Effect::Store(StoreIn::SaveHardState(hard_state)) => {
-                    member.pending_hard_states.push_back(hard_state)
-                }
+                Effect::Store(StoreIn::SaveHardState(hard_state)) => member.pending_hard_states.push_back(hard_state),
                 Effect::Store(request @ (StoreIn::Append { .. } | StoreIn::Truncate { .. })) => {
                     member.appends.push_back(request);
                 }
@@ -407,8 +393,7 @@ impl Model {
                     self.process_effects(node)?;
                 }
                 Effect::BecameLeader { epoch } => {
-                    if let Some(other) = self.leaders.insert(epoch, node_id).filter(|&other| other != node_id)
-                    {
+                    if let Some(other) = self.leaders.insert(epoch, node_id).filter(|&other| other != node_id) {
                         return Err(format!("{node_id} and {other} both lead epoch {epoch}"));
                     }
                     if !member.replica.config().is_voter(member.replica.member_id()) {
@@ -474,12 +459,8 @@ impl Model {
             normalize(text, start, Nanos(0));
         }
         let start = text.len();
-        let remaining = (
-            self.remaining.timeouts,
-            self.remaining.heartbeats,
-            self.remaining.proposals,
-            self.remaining.crashes,
-        );
+        let remaining =
+            (self.remaining.timeouts, self.remaining.heartbeats, self.remaining.proposals, self.remaining.crashes);
         let remaining_faults = (self.remaining.link_breaks, self.remaining.changes, self.remaining.wipes);
         let _ = write!(text, "{:?}{remaining:?}{remaining_faults:?}{:?}", self.links, self.wiped_batches);
         normalize(text, start, Nanos(0));
@@ -564,15 +545,9 @@ mod tests {
     /// Two members go through elections, a proposal and a crash, in every order.
     #[test]
     fn exhaustive_search_of_two_members_with_a_crash() {
-        let outcome = explore(Bounds {
-            nodes: 2,
-            timeouts: 2,
-            proposals: 1,
-            crashes: 1,
-            max_states: 100_000,
-            ..NO_ACTIONS
-        })
-        .unwrap();
+        let outcome =
+            explore(Bounds { nodes: 2, timeouts: 2, proposals: 1, crashes: 1, max_states: 100_000, ..NO_ACTIONS })
+                .unwrap();
         assert!(outcome.exhausted && outcome.states_with_leader > 0, "{outcome:?}");
     }
 
@@ -593,8 +568,7 @@ mod tests {
     /// A voter that has lost its disk rejoins with a new incarnation, first as a learner and then as a voter.
     #[test]
     fn a_voter_that_lost_its_disk_is_readmitted() {
-        let outcome =
-            explore(Bounds { timeouts: 1, changes: 2, wipes: 1, max_states: 60_000, ..NO_ACTIONS }).unwrap();
+        let outcome = explore(Bounds { timeouts: 1, changes: 2, wipes: 1, max_states: 60_000, ..NO_ACTIONS }).unwrap();
         assert!(outcome.states_with_leader > 0 && outcome.states_with_change > 0, "{outcome:?}");
     }
 
@@ -602,8 +576,7 @@ mod tests {
     /// give too many states for a test, so each search lowers one of these bounds.
     #[test]
     fn exhaustive_search_of_changes_with_two_members() {
-        let full_bounds =
-            Bounds { nodes: 2, timeouts: 2, changes: 2, crashes: 1, max_states: 100_000, ..NO_ACTIONS };
+        let full_bounds = Bounds { nodes: 2, timeouts: 2, changes: 2, crashes: 1, max_states: 100_000, ..NO_ACTIONS };
         let reduced_bounds = [
             Bounds { timeouts: 1, ..full_bounds },
             Bounds { changes: 1, ..full_bounds },

@@ -33,13 +33,7 @@ pub struct NetOptions {
 
 impl Default for NetOptions {
     fn default() -> Self {
-        NetOptions {
-            delay_min_us: 20,
-            delay_mean_us: 100,
-            loss_rate: 0.0,
-            reset_rate: 0.0,
-            bit_flip_rate: 0.0,
-        }
+        NetOptions { delay_min_us: 20, delay_mean_us: 100, loss_rate: 0.0, reset_rate: 0.0, bit_flip_rate: 0.0 }
     }
 }
 
@@ -332,13 +326,10 @@ impl VirtualNet {
 
     /// Ends of connections at `to` whose other end is at `from`.
     fn ends_between(&self, from: NodeId, to: NodeId) -> Vec<(u64, usize)> {
-        let is_between =
-            |pair: &[Endpoint; 2], side: usize| pair[side].node == to && pair[1 - side].node == from;
+        let is_between = |pair: &[Endpoint; 2], side: usize| pair[side].node == to && pair[1 - side].node == from;
         self.pairs
             .iter()
-            .flat_map(|(&id, pair)| {
-                (0..2).filter(move |&side| is_between(pair, side)).map(move |side| (id, side))
-            })
+            .flat_map(|(&id, pair)| (0..2).filter(move |&side| is_between(pair, side)).map(move |side| (id, side)))
             .collect()
     }
 
@@ -441,9 +432,7 @@ impl VirtualNet {
                 let ends = self.pairs.get(&pair)?;
                 let (a, b) = (ends[side].node, ends[1 - side].node);
                 let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
-                    self.links
-                        .get(direction)
-                        .is_some_and(|link| link.is_cut && link.generation == cut_generation)
+                    self.links.get(direction).is_some_and(|link| link.is_cut && link.generation == cut_generation)
                 });
                 if is_still_cut && self.pairs[&pair][side].open {
                     self.fault_stats.timeouts += 1;
@@ -502,31 +491,22 @@ impl VirtualNet {
         Some(event)
     }
 
-    fn handle_syn(
-        &mut self,
-        from: NodeId,
-        token: u64,
-        to: SocketAddr,
-        boot: u64,
-    ) -> Option<(NodeId, OwnedNetEvent)> {
+    fn handle_syn(&mut self, from: NodeId, token: u64, to: SocketAddr, boot: u64) -> Option<(NodeId, OwnedNetEvent)> {
         if !self.hosts.get(&from).is_some_and(|host| host.up && host.boot == boot) {
             return None;
         }
         let target = node_at(to)?;
         let reachable = !self.is_cut(from, target) && !self.is_cut(target, from);
-        let (up, has_power) =
-            self.hosts.get(&target).map_or((false, false), |host| (host.up, host.has_power));
+        let (up, has_power) = self.hosts.get(&target).map_or((false, false), |host| (host.up, host.has_power));
         if !reachable || !has_power {
             let timeout_at = self.now.plus(DIAL_TIMEOUT);
-            self.outbox
-                .push((timeout_at, NetTask::DialFailed { from, token, reason: CloseReason::Broken, boot }));
+            self.outbox.push((timeout_at, NetTask::DialFailed { from, token, reason: CloseReason::Broken, boot }));
             return None;
         }
         let reply_at = self.now.plus(self.random_delay());
         if !up || self.refusing_node == Some(target) {
             self.fault_stats.refused += 1;
-            self.outbox
-                .push((reply_at, NetTask::DialFailed { from, token, reason: CloseReason::Refused, boot }));
+            self.outbox.push((reply_at, NetTask::DialFailed { from, token, reason: CloseReason::Refused, boot }));
             return None;
         }
         self.last_id += 1;

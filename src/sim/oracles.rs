@@ -187,9 +187,7 @@ impl Oracles {
             let (epoch, log_index) = (replica.promised(), replica.commit());
             // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
             if log_index > log.base().index && log.epoch(log_index) != Some(epoch) {
-                return Err(format!(
-                    "4: node {node_id} leads epoch {epoch} and counts {log_index} of an older one"
-                ));
+                return Err(format!("4: node {node_id} leads epoch {epoch} and counts {log_index} of an older one"));
             }
         }
         for index in (from.0 + 1..=replica.commit().0).map(Index) {
@@ -211,9 +209,7 @@ impl Oracles {
                 ));
             }
             if !self.proposed.get(&index).is_some_and(|chains| chains.contains(&chain)) {
-                return Err(format!(
-                    "3: at {index} node {node_id} commits what no leader of epoch {epoch} proposed"
-                ));
+                return Err(format!("3: at {index} node {node_id} commits what no leader of epoch {epoch} proposed"));
             }
             let (_, config) = log.config_for(index);
             let has_batch = |m: &&Member| {
@@ -223,10 +219,8 @@ impl Oracles {
             };
             let count = config.voters().filter(has_batch).count();
             // A majority of a later configuration may have committed the batch.
-            let later_configs = log
-                .configs()
-                .iter()
-                .filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
+            let later_configs =
+                log.configs().iter().filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
             let has_later_quorum = later_configs
                 .map(|(_, config)| config)
                 .any(|config| config.voters().filter(has_batch).count() >= config.majority());
@@ -243,10 +237,7 @@ impl Oracles {
             && let Some(chain) = self.chain(log.base().index)
             && chain != log.base().chain
         {
-            return Err(format!(
-                "20: node {node_id} stands on a snapshot at {} of another log",
-                log.base().index
-            ));
+            return Err(format!("20: node {node_id} stands on a snapshot at {} of another log", log.base().index));
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
         view.commit = view.commit.max(replica.commit());
@@ -259,17 +250,14 @@ impl Oracles {
         let (config_index, last) = (log.config_index(), log.last_index().max(log.base().index));
         // A committed configuration from a snapshot or superblock may be ahead of the log.
         if config_index > last && config_index > self.commit_index() {
-            return Err(format!(
-                "8: node {node_id} obeys a configuration of {config_index}, its log ends at {last}"
-            ));
+            return Err(format!("8: node {node_id} obeys a configuration of {config_index}, its log ends at {last}"));
         }
         if replica.is_leader()
             && self.configs.last_key_value().is_none_or(|(recorded_index, _)| *recorded_index != config_index)
         {
             self.configs.insert(config_index, log.config().clone());
         }
-        let pending =
-            log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
+        let pending = log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
         if replica.is_leader() && log.epoch(config_index) == Some(replica.promised()) && pending > 1 {
             return Err(format!("8: node {node_id} leads with {pending} changes of members under way"));
         }
@@ -296,8 +284,7 @@ impl Oracles {
             return Err(format!("5: node {node_id} replaced the decided batch {}", view.retained_commit));
         }
         // A base replaces the batches below it only after the superblock records the base (`--realms`, seed 333).
-        view.retained_commit =
-            view.retained_commit.max(replica.durable_base().min(Index(self.committed.len() as u64)));
+        view.retained_commit = view.retained_commit.max(replica.durable_base().min(Index(self.committed.len() as u64)));
         while let Some(&(chain, _)) = self.committed.get(view.retained_commit.0 as usize)
             && view.retained_commit < replica.durable()
             && log.chain(view.retained_commit.next()) == Some(chain)
@@ -324,18 +311,13 @@ impl Oracles {
         let view = self.views.get_mut(&node_id).expect("checked above");
         let local = disk(node_id).expect("a node that runs has a disk");
         let (local, corrupted_files) = (local.contents(), &local.corrupted_files);
-        if let Some(verified) =
-            replica.snapshots().last().map(|base| base.index).filter(|&v| v > view.snapshot)
-        {
+        if let Some(verified) = replica.snapshots().last().map(|base| base.index).filter(|&v| v > view.snapshot) {
             view.snapshot = verified;
             let files = [File::Snapshot(verified), File::AltSnapshot(verified)];
-            let is_present = |file| {
-                corrupted_files.contains(file) || local.get(file).is_some_and(|image| is_intact(image))
-            };
+            let is_present =
+                |file| corrupted_files.contains(file) || local.get(file).is_some_and(|image| is_intact(image));
             if !files.iter().any(is_present) {
-                return Err(format!(
-                    "20: node {node_id} calls a snapshot at {verified} verified, and it is not whole"
-                ));
+                return Err(format!("20: node {node_id} calls a snapshot at {verified} verified, and it is not whole"));
             }
         }
         // A leader that counted the announced snapshot may have discarded the log below it.
@@ -349,32 +331,23 @@ impl Oracles {
         if !replica.is_log_full() {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
-        let awaits_state =
-            (replica.is_loading_state() || replica.is_stateless()) && !replica.is_replacing_log();
+        let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_replacing_log();
         // Partly fetched snapshots may be deleted.
         let snapshots = local.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
         // A node that has dropped its state to fetch a peer's state must keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
         let (newest, is_dropped) = (view.snapshot, view.has_had_state);
         let is_required = |file: &File| !is_dropped || file.snapshot_index() == Some(newest);
-        let files = || {
-            snapshots
-                .filter(|(_, image)| is_sealed(image))
-                .map(|(file, _)| *file)
-                .filter(is_required)
-                .collect()
-        };
+        let files =
+            || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(is_required).collect();
         view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(files));
         let mut required_snapshots = view.required_snapshots.iter().flatten();
         if let Some(deleted_file) = required_snapshots.find(|file| !local.contains_key(file)) {
             return Err(format!("20: node {node_id} has no state yet and gives {deleted_file} away"));
         }
-        let has_file =
-            |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|f| local.contains_key(f));
+        let has_file = |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|f| local.contains_key(f));
         if base.0 > 0 && !replica.is_stateless() && !has_file(base) {
-            return Err(format!(
-                "20: node {node_id} stands on a snapshot at {base} that its disk does not have"
-            ));
+            return Err(format!("20: node {node_id} stands on a snapshot at {base} that its disk does not have"));
         }
         if base <= view.base {
             return Ok(());
@@ -388,8 +361,7 @@ impl Oracles {
         let local = replica.log().configs().iter().map(|(_, config)| config);
         let config_index = replica.log().config_for(base).0;
         let mut configs = local.chain(self.configs.range(config_index..).map(|(_, config)| config));
-        let has_quorum =
-            |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
+        let has_quorum = |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
         // A node may discard a damaged log that its own snapshot covers. Such a log is useless and prevents the node from
         // leading.
         let was_damaged = view.damaged.range(..=base).next().is_some();
@@ -405,23 +377,14 @@ impl Oracles {
 
     /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to the watermark are exempt: the
     /// node trusts their frames and detects damage when it reads them.
-    pub fn check_recovery(
-        &self,
-        node: NodeId,
-        log: &Log,
-        watermark: Index,
-        disk: &VirtualDisk,
-    ) -> Result<(), String> {
+    pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<(), String> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
             let (Some(header), Some(location)) = (slot.header, log.location(slot.index)) else { continue };
             let image = disk.contents().get(&File::Segment(location.file));
             let start = location.body_offset() as usize;
             let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
             if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()) != Some(header) {
-                return Err(format!(
-                    "19: node {node} calls batch {} present, its disk has not got it",
-                    slot.index
-                ));
+                return Err(format!("19: node {node} calls batch {} present, its disk has not got it", slot.index));
             }
         }
         Ok(())
@@ -448,9 +411,7 @@ impl Oracles {
             let start = location.body_offset() as usize;
             let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
             if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()).as_ref() != Some(header) {
-                return Err(format!(
-                    "18: node {node_id} calls batch {index} repaired, its disk has not got it"
-                ));
+                return Err(format!("18: node {node_id} calls batch {index} repaired, its disk has not got it"));
             }
         }
         Ok(())

@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::Net;
 use quorate_base::{
-    BootCount, Chain, ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Origin,
-    Rng, Role,
+    BootCount, Chain, ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
 };
 use quorate_journal::message::Base;
 use quorate_replica::{Append, Hello, LastEntry, LogPosition, LogReport, Msg, PeerState, SlotReport, Vote};
@@ -68,9 +67,7 @@ impl World {
 
     /// Records that this disk no longer belongs to a member.
     pub(super) fn record_former_member(&mut self, member_id: MemberId) {
-        if let Some(outsiders) =
-            self.outsiders.as_mut().filter(|_| member_id.incarnation != Incarnation::UNKNOWN)
-        {
+        if let Some(outsiders) = self.outsiders.as_mut().filter(|_| member_id.incarnation != Incarnation::UNKNOWN) {
             outsiders.former_members.push(member_id);
         }
     }
@@ -95,12 +92,10 @@ impl World {
         let to = NodeId(token as u8);
         let mut bytes = Vec::new();
         let from = self.pick_identity(to);
-        let promised =
-            self.machines[usize::from(to.0) - 1].replica().map_or(Epoch(0), |node| node.promised());
+        let promised = self.machines[usize::from(to.0) - 1].replica().map_or(Epoch(0), |node| node.promised());
         let last = self.machines[usize::from(to.0) - 1].replica().map_or(Index(0), |node| node.last_index());
         let rng = &mut self.fault_rng;
-        let peer_state =
-            PeerState { boot: BootCount(rng.next_u64() >> 16), promised, last_index: last, max_level: 9 };
+        let peer_state = PeerState { boot: BootCount(rng.next_u64() >> 16), promised, last_index: last, max_level: 9 };
         let own_address = rng.chance(0.5).then(|| address(outsider_id(index)));
         let hello = Hello {
             cluster: CLUSTER,
@@ -152,9 +147,8 @@ impl World {
         };
         let replica = self.machines[usize::from(to.0) - 1].replica();
         let newest_config = self.replicas().map(|(_, _, node)| node.log().config_index()).max();
-        let could_be_member = replica.is_none_or(|node| {
-            node.is_possible_member(member_id) || Some(node.log().config_index()) < newest_config
-        });
+        let could_be_member = replica
+            .is_none_or(|node| node.is_possible_member(member_id) || Some(node.log().config_index()) < newest_config);
         if could_be_member { unknown_id } else { member_id }
     }
 

@@ -65,8 +65,7 @@ impl World {
                 self.stop_one_server(elapsed);
                 if self.stats.events.is_multiple_of(16) && self.has_converged() && !self.step_epilogue() {
                     self.finish();
-                    let has_data_loss =
-                        self.swarm.loses_all_copies && self.failure.is_none() && self.lose_all_copies();
+                    let has_data_loss = self.swarm.loses_all_copies && self.failure.is_none() && self.lose_all_copies();
                     self.enter_phase(if has_data_loss { Phase::DataLoss } else { Phase::Finished });
                 } else if elapsed > self.convergence_timeout() && !self.end_if_unrecoverable() {
                     let reason = self.busy_reason();
@@ -79,11 +78,7 @@ impl World {
     }
 
     fn convergence_timeout(&self) -> Nanos {
-        if self.swarm.has_consul_clients {
-            RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE)
-        } else {
-            RECOVERY_TIMEOUT
-        }
+        if self.swarm.has_consul_clients { RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE) } else { RECOVERY_TIMEOUT }
     }
 
     pub(super) fn has_enough_acks(&self) -> bool {

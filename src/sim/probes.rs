@@ -37,28 +37,19 @@ impl World {
                 continue;
             };
             let now = self.now;
-            if let Some(Err(error)) =
-                self.catalog_oracle().map(|oracle| oracle.record_probe(node, &endpoint, now))
-            {
+            if let Some(Err(error)) = self.catalog_oracle().map(|oracle| oracle.record_probe(node, &endpoint, now)) {
                 self.fail(error);
             }
             // Some probes take so long that another server owns the check when they finish.
             let is_slow = self.phase == Phase::Faults && self.rng.chance(0.1);
             let max_delay = if is_slow { RESPONSE_TIMEOUT.0 * 2 } else { 20_000_000 };
             let (boot, delay) = (self.machine(node).boot, Nanos(self.rng.between(100_000, max_delay)));
-            self.schedule(
-                delay,
-                Event::Probe { node, boot, probe: Box::new(PendingProbe { probe, endpoint }) },
-            );
+            self.schedule(delay, Event::Probe { node, boot, probe: Box::new(PendingProbe { probe, endpoint }) });
         }
     }
 
     /// Completes a probe's connection attempt and reports the result.
-    pub(super) fn complete_probe(
-        &mut self,
-        node: NodeId,
-        PendingProbe { mut probe, endpoint }: PendingProbe,
-    ) {
+    pub(super) fn complete_probe(&mut self, node: NodeId, PendingProbe { mut probe, endpoint }: PendingProbe) {
         let mut step = match self.connect_error(node, &endpoint, &probe.policy) {
             None => probe.protocol.on_event(Word::Connected),
             Some((error, host_responded)) => {
@@ -88,8 +79,7 @@ impl World {
         if self.net.is_cut(node, host) || self.net.is_cut(host, node) {
             return Some(("i/o timeout", false));
         }
-        let is_closed =
-            self.catalog_oracle().is_some_and(|oracle| oracle.closed_ports.contains(&endpoint.port));
+        let is_closed = self.catalog_oracle().is_some_and(|oracle| oracle.closed_ports.contains(&endpoint.port));
         let is_open = as_caller(host).is_some() && endpoint.port != HOST_PORT && !is_closed;
         (!is_open).then_some(("connect: connection refused", true))
     }

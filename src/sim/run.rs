@@ -58,9 +58,7 @@ pub fn run(scenario: Scenario, seed: u64, print: bool) -> RunResult {
     let mut world = match scenario {
         Scenario::Plain => World::new(seed),
         Scenario::Sessions => World::with_session_clients(seed),
-        Scenario::Realms | Scenario::Etcd | Scenario::Consul | Scenario::Cores => {
-            World::with_callers(seed, scenario)
-        }
+        Scenario::Realms | Scenario::Etcd | Scenario::Consul | Scenario::Cores => World::with_callers(seed, scenario),
         Scenario::Outsiders => World::with_outsiders(seed),
         Scenario::FirstSeconds => World::with_first_seconds(seed),
     };
@@ -78,13 +76,7 @@ pub fn run(scenario: Scenario, seed: u64, print: bool) -> RunResult {
         world.stats.crashes,
         world.now.0 as f64 / 1e9
     );
-    RunResult {
-        seed,
-        hash: world.trace.hash,
-        failure: world.failure.take(),
-        stats: world.stats.clone(),
-        summary,
-    }
+    RunResult { seed, hash: world.trace.hash, failure: world.failure.take(), stats: world.stats.clone(), summary }
 }
 
 #[cfg(test)]

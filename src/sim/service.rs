@@ -19,17 +19,15 @@ impl World {
         let mut lost_requests: Vec<RequestRef> = Vec::new();
         let mut unissued_sequence = None;
         for (in_flight, channels) in process.in_flight.iter_mut().zip(&mut process.edges) {
-            while let Some(message) =
-                channels.from_apply.try_recv().or_else(|| channels.from_order.try_recv())
-            {
+            while let Some(message) = channels.from_apply.try_recv().or_else(|| channels.from_order.try_recv()) {
                 match message {
                     EdgeOut::Outcomes(outcomes) => {
                         let mut start = 0;
                         for (sequence, end) in outcomes.items {
                             let bytes = &outcomes.replies[start..end as usize];
                             start = end as usize;
-                            unissued_sequence = unissued_sequence
-                                .or((sequence >= in_flight.next_sequence).then_some(sequence));
+                            unissued_sequence =
+                                unissued_sequence.or((sequence >= in_flight.next_sequence).then_some(sequence));
                             completed.extend(
                                 in_flight
                                     .commands
@@ -44,10 +42,7 @@ impl World {
                             let bytes = &responses.bytes[start..end as usize];
                             start = end as usize;
                             completed.extend(
-                                in_flight
-                                    .reads
-                                    .remove(&tag)
-                                    .map(|request_ref| (request_ref, Reply::decode(bytes))),
+                                in_flight.reads.remove(&tag).map(|request_ref| (request_ref, Reply::decode(bytes))),
                             );
                         }
                     }
@@ -56,21 +51,17 @@ impl World {
                     }
                     EdgeOut::OutcomesUnknown { below_sequence } => {
                         let remaining = in_flight.commands.split_off(&below_sequence);
-                        lost_requests
-                            .extend(std::mem::replace(&mut in_flight.commands, remaining).into_values());
+                        lost_requests.extend(std::mem::replace(&mut in_flight.commands, remaining).into_values());
                     }
                     EdgeOut::Serving(serving) => process.serving = serving,
-                    EdgeOut::MemberChangeResult { tag, verdict } => {
-                        process.change_results.push((tag, verdict))
-                    }
+                    EdgeOut::MemberChangeResult { tag, verdict } => process.change_results.push((tag, verdict)),
                     _ => {}
                 }
             }
         }
         if let Some(sequence) = unissued_sequence {
-            return self.fail(format!(
-                "11: node {node} has an outcome for write {sequence}, which it has never issued"
-            ));
+            return self
+                .fail(format!("11: node {node} has an outcome for write {sequence}, which it has never issued"));
         }
         for (request_ref, outcome) in completed {
             if outcome == Some(Reply::Stale) && !self.clients.is_waiting_for(request_ref) {
@@ -84,8 +75,7 @@ impl World {
                 continue;
             }
             let Some(Reply::Done { previous, revision }) = outcome else {
-                return self
-                    .fail(format!("node {node} answers client {} with {outcome:?}", request_ref.client));
+                return self.fail(format!("node {node} answers client {} with {outcome:?}", request_ref.client));
             };
             if self.clients.on_reply(now, request_ref, boot, previous, revision) {
                 let remaining = Nanos(1_000 * self.rng.between(1, self.clients.options.think_time_us));
@@ -123,8 +113,8 @@ impl World {
         if let Some(request) = request {
             let now = self.now;
             let machine = self.machine(request.node);
-            let is_submitted = machine.paused_until <= now
-                && machine.process.as_mut().is_some_and(|process| process.submit(&request));
+            let is_submitted =
+                machine.paused_until <= now && machine.process.as_mut().is_some_and(|process| process.submit(&request));
             if is_submitted {
                 self.wake(request.node, Nanos(2_000));
             } else {

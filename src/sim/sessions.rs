@@ -101,8 +101,7 @@ pub type Verdict = Result<(), String>;
 /// Runs one seed. An error describes the violated invariant and gives the time.
 pub fn run(seed: u64, bug: PlantedBug) -> Result<SessionStats, String> {
     let mut world = World::new(seed, bug);
-    let with_context =
-        |world: &World, error: String| format!("seed {seed} at {} ms: {error}", world.now.as_millis());
+    let with_context = |world: &World, error: String| format!("seed {seed} at {} ms: {error}", world.now.as_millis());
     for _ in 0..FAULT_STEPS {
         world.inject();
         world.step().map_err(|error| with_context(&world, error))?;
@@ -193,8 +192,7 @@ impl World {
     fn step(&mut self) -> Verdict {
         self.now = self.now.plus(STEP);
         for index in 0..CLIENTS {
-            let endpoints: Vec<usize> =
-                (0..NODES).filter(|&node| self.rng.chance(0.9) || node == 0).collect();
+            let endpoints: Vec<usize> = (0..NODES).filter(|&node| self.rng.chance(0.9) || node == 0).collect();
             let client = &mut self.clients[index];
             client.step(self.now, &mut self.nodes, &endpoints, &mut self.last_contact, &mut self.stats);
         }
@@ -324,10 +322,7 @@ impl World {
             let deadline = last_contact.max(self.leader_since).plus(timeout);
             // Allow for a leader that was paused.
             if self.now.since(deadline) > EXPIRY_TOLERANCE.plus(Nanos::from_millis(320)) {
-                return Err(format!(
-                    "session {id:x} expires {} ms late",
-                    self.now.since(deadline).as_millis()
-                ));
+                return Err(format!("session {id:x} expires {} ms late", self.now.since(deadline).as_millis()));
             }
             self.stats.expired += 1;
         }
@@ -372,10 +367,7 @@ mod tests {
         }
         assert!(total.replies > 20_000 && total.events > 1_000 && total.reconnects > 200, "{total:?}");
         assert!(
-            total.missed_events > 20
-                && total.expired > 20
-                && total.snapshot_installs > 20
-                && total.partitions > 50,
+            total.missed_events > 20 && total.expired > 20 && total.snapshot_installs > 20 && total.partitions > 50,
             "{total:?}"
         );
     }

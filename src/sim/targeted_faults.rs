@@ -88,8 +88,8 @@ pub struct ObservedState {
 
 impl ObservedState {
     fn new(boot: u64, replica: &Replica) -> ObservedState {
-        let pending_config = Some(replica.log().config_index())
-            .filter(|index| replica.is_leader() && *index > replica.commit());
+        let pending_config =
+            Some(replica.log().config_index()).filter(|index| replica.is_leader() && *index > replica.commit());
         ObservedState {
             boot,
             truncations: replica.stats.truncations,
@@ -128,11 +128,7 @@ impl ObservedState {
         ];
         let is_same_boot = current.boot == self.boot;
         *self = ObservedState { truncated_at, ..current };
-        conditions
-            .into_iter()
-            .filter(|(_, has_fired)| *has_fired && is_same_boot)
-            .map(|(trigger, _)| trigger)
-            .collect()
+        conditions.into_iter().filter(|(_, has_fired)| *has_fired && is_same_boot).map(|(trigger, _)| trigger).collect()
     }
 }
 
@@ -218,8 +214,7 @@ impl World {
 
     /// Sets a trap that may stop a leader before it commits a membership change.
     pub(super) fn trap_member_change(&mut self) {
-        let action =
-            *self.fault_rng.pick(&[FaultAction::Isolate, FaultAction::Isolate, FaultAction::PowerLoss]);
+        let action = *self.fault_rng.pick(&[FaultAction::Isolate, FaultAction::Isolate, FaultAction::PowerLoss]);
         self.set_trap(Trigger::ChangeProposed, action, 1);
     }
 
@@ -228,10 +223,7 @@ impl World {
         let disk = &mut self.machine(leader).disk;
         disk.options.stall_chance = disk.options.stall_chance.max(0.3);
         self.isolate(&[leader], duration);
-        self.schedule(
-            duration.plus(Nanos::from_millis(20)),
-            Event::FaultStep(FaultStep::RestoreDisk(leader)),
-        );
+        self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
         if self.fault_rng.chance(0.5) {
             self.trap_new_leaders();
         }
@@ -243,8 +235,7 @@ impl World {
 
     pub(super) fn isolate_with_unsynced_tail(&mut self, leader: NodeId) {
         let election_timeout = self.swarm.election_timeout_ms;
-        let duration =
-            Nanos::from_millis(self.fault_rng.between(election_timeout * 3 / 2, election_timeout * 3));
+        let duration = Nanos::from_millis(self.fault_rng.between(election_timeout * 3 / 2, election_timeout * 3));
         let tears_writes = self.fault_rng.chance(0.5);
         let options = &mut self.machine(leader).disk.options;
         if tears_writes {
@@ -253,13 +244,9 @@ impl World {
             options.stall_chance = 1.0;
         }
         self.isolate(&[leader], duration);
-        self.schedule(
-            duration.plus(Nanos::from_millis(20)),
-            Event::FaultStep(FaultStep::RestoreDisk(leader)),
-        );
+        self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
         if tears_writes {
-            let (boot, delay) =
-                (self.machine(leader).boot, Nanos(1_000 * self.fault_rng.between(500, 8_000)));
+            let (boot, delay) = (self.machine(leader).boot, Nanos(1_000 * self.fault_rng.between(500, 8_000)));
             self.schedule(delay, Event::TargetedFault { node: leader, boot, action: FaultAction::PowerLoss });
         }
     }
@@ -267,8 +254,7 @@ impl World {
     pub(super) fn inject_late_write(&mut self) {
         let Some(leader) = self.leader() else { return };
         let election_timeout = self.swarm.election_timeout_ms;
-        let duration =
-            Nanos::from_millis(self.fault_rng.between(election_timeout * 5 / 2, election_timeout * 4));
+        let duration = Nanos::from_millis(self.fault_rng.between(election_timeout * 5 / 2, election_timeout * 4));
         let delay = Nanos::from_millis(self.fault_rng.between(election_timeout / 2, election_timeout * 2));
         self.machine(leader).disk.options.delay_writes_until = Some(self.now.plus(duration).plus(delay));
         self.isolate(&[leader], duration);
@@ -306,28 +292,21 @@ impl World {
 
     /// Step 1 of `Fault::ForgottenLease`: pauses the clients, so that all logs become equal.
     pub(super) fn begin_lease_fault(&mut self, leader: NodeId) {
-        let is_running_follower =
-            |id: &NodeId| *id != leader && self.machines[usize::from(id.0) - 1].process.is_some();
+        let is_running_follower = |id: &NodeId| *id != leader && self.machines[usize::from(id.0) - 1].process.is_some();
         let others: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(is_running_follower).collect();
         if others.len() + 1 < usize::from(self.swarm.voters) {
             return;
         }
         let follower = *self.fault_rng.pick(&others);
         self.quiet_until = self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
-        self.schedule(
-            Nanos::from_millis(50),
-            Event::FaultStep(FaultStep::PartitionFollower(leader, follower)),
-        );
+        self.schedule(Nanos::from_millis(50), Event::FaultStep(FaultStep::PartitionFollower(leader, follower)));
     }
 
     /// Step 2: partitions one follower from the leader. That follower will campaign, and the others will reject its vote
     /// requests.
     pub(super) fn partition_follower(&mut self, leader: NodeId, follower: NodeId) {
         let election_timeout = self.swarm.election_timeout_ms;
-        self.cut_links(
-            vec![(leader, follower), (follower, leader)],
-            Nanos::from_millis(4 * election_timeout),
-        );
+        self.cut_links(vec![(leader, follower), (follower, leader)], Nanos::from_millis(4 * election_timeout));
         self.schedule(
             Nanos::from_millis(5 * election_timeout / 2),
             Event::FaultStep(FaultStep::RestartFollowers(leader, follower)),

@@ -80,12 +80,10 @@ fn a_learner_that_is_ready_can_vote_at_once() {
         world.format(fourth, Membership::default());
         world.start_after(fourth, Nanos(0));
         run_until(&mut world, "the node is ready", |world| {
-            let status =
-                world.machines[3].process.as_ref().map(|process| process.core.order.status(world.now));
+            let status = world.machines[3].process.as_ref().map(|process| process.core.order.status(world.now));
             // The same condition as in `/readyz`.
-            status.is_some_and(|s| {
-                s.serving && s.is_bootstrapped && s.leader_commit.0.saturating_sub(s.applied.0) <= 100
-            })
+            status
+                .is_some_and(|s| s.serving && s.is_bootstrapped && s.leader_commit.0.saturating_sub(s.applied.0) <= 100)
         });
         let next = if is_voter { add(fifth, false) } else { MemberChange::Promote { node: fourth } };
         assert_eq!(change_members(&mut world, NodeId(2), next), Verdict::Done, "seed {seed}");
@@ -103,11 +101,8 @@ fn a_replica_whose_state_differs_is_quarantined() {
         world.failure.expect("it stops")
     };
     // If a checkpoint comes before the next comparison of digests, invariant 10 notices the difference first.
-    let error =
-        (7..20).map(run_tampered).find(|error| !error.starts_with("10: ")).expect("the nodes notice it");
-    for expected in
-        ["node 2 halts", "this replica's state differs from that of 2 others", "quarantined", "wipe it"]
-    {
+    let error = (7..20).map(run_tampered).find(|error| !error.starts_with("10: ")).expect("the nodes notice it");
+    for expected in ["node 2 halts", "this replica's state differs from that of 2 others", "quarantined", "wipe it"] {
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -129,18 +124,14 @@ fn commands_of_removed_members_are_rejected() {
 fn a_leader_whose_disk_fails_hands_over() {
     for seed in 1..=8 {
         let mut world = fault_free_world(seed);
-        run_until(&mut world, "clients are served", |world| {
-            world.clients.acked > 100 && world.leader().is_some()
-        });
+        run_until(&mut world, "clients are served", |world| world.clients.acked > 100 && world.leader().is_some());
         let old_leader = world.leader().expect("just seen");
         world.machine(old_leader).disk.options.is_dead = true;
         let start = world.now;
         let election_timeout = Nanos::from_millis(world.swarm.election_timeout_ms);
         run_until(&mut world, "it stops with its disk", |world| world.stats.halts == 1);
         assert!(world.now.since(start) < Nanos(2 * election_timeout.0), "seed {seed}");
-        run_until(&mut world, "another leads", |world| {
-            world.leader().is_some_and(|leader| leader != old_leader)
-        });
+        run_until(&mut world, "another leads", |world| world.leader().is_some_and(|leader| leader != old_leader));
         assert!(world.now.since(start) < Nanos(10 * 2 * election_timeout.0), "seed {seed}");
         assert_eq!(world.failure, None, "seed {seed}");
     }
@@ -174,9 +165,7 @@ fn an_isolated_member_knows_its_commit_index() {
 fn a_leader_whose_log_stays_full_hands_over() {
     for seed in 1..=3 {
         let mut world = fault_free_world(seed);
-        run_until(&mut world, "clients are served", |world| {
-            world.clients.acked > 0 && world.leader().is_some()
-        });
+        run_until(&mut world, "clients are served", |world| world.clients.acked > 0 && world.leader().is_some());
         let old_leader = world.leader().expect("just seen");
         let segment = world.swarm.params.segment_bytes;
         let disk = &mut world.machine(old_leader).disk;
@@ -188,8 +177,8 @@ fn a_leader_whose_log_stays_full_hands_over() {
         };
         let (mut max_snapshots, served) = (0, world.clients.acked);
         while world.step() {
-            max_snapshots = max_snapshots
-                .max((1..=3).map(|id| snapshot_count(&world, NodeId(id))).max().unwrap_or_default());
+            max_snapshots =
+                max_snapshots.max((1..=3).map(|id| snapshot_count(&world, NodeId(id))).max().unwrap_or_default());
         }
         let served = world.clients.acked - served;
         assert!(served > 2_000, "seed {seed}: {served} operations in ten seconds");
@@ -229,9 +218,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
 fn leadership_is_stable_when_all_disks_are_full() {
     for seed in 1..=3 {
         let mut world = fault_free_world(seed);
-        run_until(&mut world, "clients are served", |world| {
-            world.clients.acked > 0 && world.leader().is_some()
-        });
+        run_until(&mut world, "clients are served", |world| world.clients.acked > 0 && world.leader().is_some());
         for id in 1..=3 {
             let disk = &mut world.machine(NodeId(id)).disk;
             let used_bytes = disk.contents().values().map(|bytes| bytes.len() as u64).sum::<u64>();
@@ -255,14 +242,12 @@ fn leadership_is_stable_when_all_disks_are_full() {
 #[test]
 fn a_cluster_without_an_electable_node_reports_it() {
     let [log_holder, snapshot_holder, laggard] = [1, 2, 3].map(NodeId);
-    let (mut world, lost_index) = (1..50)
-        .find_map(|seed| world_with_data_loss(seed, [log_holder, snapshot_holder, laggard]))
-        .expect("one fits");
+    let (mut world, lost_index) =
+        (1..50).find_map(|seed| world_with_data_loss(seed, [log_holder, snapshot_holder, laggard])).expect("one fits");
     while world.step() {}
     assert_eq!(world.failure, None);
     assert_eq!((world.stats.election_deadlocks, world.leader()), (1, None));
-    let report =
-        world.machines.iter().find_map(|machine| machine.replica()?.election_deadlock()).expect("counted");
+    let report = world.machines.iter().find_map(|machine| machine.replica()?.election_deadlock()).expect("counted");
     let fragments = [
         format!("node {log_holder} has lost batch {lost_index}"),
         format!("node {snapshot_holder} has lost the snapshot"),
@@ -272,14 +257,9 @@ fn a_cluster_without_an_electable_node_reports_it() {
 }
 
 /// Builds the scenario above and restarts the nodes. Returns `None` unless `log_holder` ends up with an older base than `snapshot_holder`.
-fn world_with_data_loss(
-    seed: u64,
-    [log_holder, snapshot_holder, laggard]: [NodeId; 3],
-) -> Option<(World, Index)> {
+fn world_with_data_loss(seed: u64, [log_holder, snapshot_holder, laggard]: [NodeId; 3]) -> Option<(World, Index)> {
     let mut world = fault_free_world(seed);
-    run_until(&mut world, "clients are served", |world| {
-        world.clients.acked > 100 && world.leader().is_some()
-    });
+    run_until(&mut world, "clients are served", |world| world.clients.acked > 100 && world.leader().is_some());
     world.kill(laggard, false); // A power loss could tear its last batches.
     let index_of = |node: NodeId| usize::from(node.0) - 1;
     let laggard_last = world.machines[index_of(snapshot_holder)].replica()?.last_index();
@@ -292,8 +272,7 @@ fn world_with_data_loss(
         base(world, log_holder) > laggard_last && base(world, snapshot_holder) > base(world, log_holder)
     });
     let lost_index = base(&world, snapshot_holder);
-    let location =
-        world.machines[index_of(log_holder)].process.as_ref()?.core.store.log().location(lost_index)?;
+    let location = world.machines[index_of(log_holder)].process.as_ref()?.core.store.log().location(lost_index)?;
     world.kill(log_holder, true);
     world.kill(snapshot_holder, true);
     let owner = ExpectedOwner { cluster: Some(CLUSTER), node: Some(log_holder) };
@@ -304,16 +283,12 @@ fn world_with_data_loss(
     let is_present = recovery.log.slot(lost_index).is_some_and(|slot| slot.is_present());
     disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
     // Damage the newer snapshots too, since any of them would repair the loss.
-    for (node, from) in
-        [(log_holder, recovery.superblock.hard_state.base.index.next()), (snapshot_holder, Index(0))]
-    {
+    for (node, from) in [(log_holder, recovery.superblock.hard_state.base.index.next()), (snapshot_holder, Index(0))] {
         let disk = &mut world.machine(node).disk;
         let files: Vec<File> = disk.contents().keys().copied().collect();
         let newer = files.into_iter().filter(|file| file.snapshot_index().is_some_and(|index| index >= from));
         newer.for_each(|file| disk.flip_bit(file, 0, 0));
     }
-    [log_holder, snapshot_holder, laggard]
-        .into_iter()
-        .for_each(|node| world.start_after(node, Nanos::from_millis(10)));
+    [log_holder, snapshot_holder, laggard].into_iter().for_each(|node| world.start_after(node, Nanos::from_millis(10)));
     (recovery.superblock.hard_state.base.index < lost_index && is_present).then_some((world, lost_index))
 }

@@ -28,9 +28,7 @@ impl World {
     /// Describes a node's current activity.
     pub fn describe_node(&self, node: NodeId) -> String {
         let machine = self.machines.iter().find(|machine| machine.id == node);
-        machine
-            .and_then(|machine| Some(machine.process.as_ref()?.core.describe_progress()))
-            .unwrap_or_default()
+        machine.and_then(|machine| Some(machine.process.as_ref()?.core.describe_progress())).unwrap_or_default()
     }
 
     pub fn has_converged(&self) -> bool {
@@ -124,9 +122,8 @@ impl World {
                 // Skip unfinished snapshots. Compare the trailers, whose hash covers the data but not the padding.
                 let Some(index) = file.snapshot_index() else { continue };
                 // Checkpoints differ from node to node. Their states were compared when they were made.
-                let has_root = |file| {
-                    machine.disk.contents().get(&file).is_some_and(|image| Root::peek_len(image).is_some())
-                };
+                let has_root =
+                    |file| machine.disk.contents().get(&file).is_some_and(|image| Root::peek_len(image).is_some());
                 if has_root(File::Snapshot(index)) || has_root(File::AltSnapshot(index)) {
                     continue;
                 }
@@ -158,14 +155,14 @@ impl World {
             let disk = &mut self.machine(node).disk;
             disk.now = now;
             let examine = |disk: &mut crate::disk::VirtualDisk| {
-                let recovery = journal::examine(disk, &params, owner)
-                    .map_err(|error| format!("17: node {node}: {error}"))?;
+                let recovery =
+                    journal::examine(disk, &params, owner).map_err(|error| format!("17: node {node}: {error}"))?;
                 let slots = recovery.log.slots().copied().collect();
                 Ok::<(HardState, Vec<Slot>), String>((recovery.superblock.hard_state, slots))
             };
             let (hard_state, slots) = examine(disk)?;
-            let opened = journal::open(disk, &params, owner, now.0)
-                .map_err(|error| format!("21: node {node}: {error}"))?;
+            let opened =
+                journal::open(disk, &params, owner, now.0).map_err(|error| format!("21: node {node}: {error}"))?;
             let (hard_state_after, slots_after) = examine(disk)?;
             if slots != slots_after
                 || hard_state_after.promised != hard_state.promised
@@ -173,8 +170,7 @@ impl World {
             {
                 let differs = |n: &usize| slots.get(*n) != slots_after.get(*n);
                 let mismatch = (0..slots.len().max(slots_after.len())).find(differs);
-                let (first, second) =
-                    (mismatch.and_then(|n| slots.get(n)), mismatch.and_then(|n| slots_after.get(n)));
+                let (first, second) = (mismatch.and_then(|n| slots.get(n)), mismatch.and_then(|n| slots_after.get(n)));
                 return Err(format!(
                     "21: two recoveries of node {node} differ: {} and {} slots, {first:?} and {second:?}",
                     slots.len(),

@@ -163,8 +163,7 @@ impl World {
         let mut swarm = Callers::random_swarm(&mut rng);
         swarm.has_zk_clients = matches!(scenario, Scenario::Realms | Scenario::Cores) && seed % 3 == 2;
         swarm.cores = if scenario == Scenario::Cores { *rng.pick(&[3, 8]) } else { 1 };
-        (swarm.has_etcd_clients, swarm.has_consul_clients) =
-            (scenario == Scenario::Etcd, scenario == Scenario::Consul);
+        (swarm.has_etcd_clients, swarm.has_consul_clients) = (scenario == Scenario::Etcd, scenario == Scenario::Consul);
         if scenario == Scenario::FirstSeconds {
             swarm.for_first_seconds();
         }
@@ -248,8 +247,7 @@ impl World {
         // them during bootstrap.
         let pins_incarnations = self.seed % 4 < 2 || self.swarm.has_outsiders;
         let initial_member = |id: NodeId| {
-            let incarnation =
-                if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
+            let incarnation = if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
             Member::new(id, incarnation, Role::Voter, address(id).to_string())
         };
         let config = Membership::new((1..=self.swarm.voters).map(NodeId).map(initial_member).collect());
@@ -378,9 +376,7 @@ impl World {
             Event::Caller(index) => self.step_caller(index),
             Event::FirstSeconds => self.step_first_seconds(),
             Event::Outsider(index) => self.step_outsider(index),
-            Event::Probe { node, boot, probe } if self.machine(node).boot == boot => {
-                self.complete_probe(node, *probe)
-            }
+            Event::Probe { node, boot, probe } if self.machine(node).boot == boot => self.complete_probe(node, *probe),
             Event::Probe { .. } => {}
             Event::Disconnect(index, conn) => self.disconnect_outsider(index, conn),
             Event::Fault => {
@@ -434,10 +430,7 @@ impl World {
             let machine = &mut self.machines[index];
             let (node, boot) = (machine.id, machine.boot);
             for (due_at, operation) in std::mem::take(&mut machine.disk.outbox) {
-                self.schedule(
-                    Nanos(due_at.0.saturating_sub(self.now.0)),
-                    Event::Disk { node, boot, operation },
-                );
+                self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Disk { node, boot, operation });
             }
         }
         for (due_at, task) in std::mem::take(&mut self.net.outbox) {
@@ -497,8 +490,7 @@ impl World {
         let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
         let sends_before = process.edge.as_ref().map_or(0, |edge| edge.counters().sends.read());
         let turn = process.turn(local_now, &mut ports, &mut self.rng);
-        let sent_bytes =
-            process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
+        let sent_bytes = process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
         self.stats.turns += 1;
         self.feature_level = self.feature_level.max(process.core.order.level());
         let replica = process.core.order.replica();
@@ -564,18 +556,14 @@ impl World {
             return self.fail(format!("A: node {node}: {error}"));
         }
         if let Some(conflict) = &machine.disk.write_conflict {
-            return self.fail(format!(
-                "7: node {node} writes to {conflict} while an earlier write to it is in flight"
-            ));
+            return self.fail(format!("7: node {node} writes to {conflict} while an earlier write to it is in flight"));
         }
         if let Some(other) = self.find_stale_leaseholder(node) {
-            return self
-                .fail(format!("9: node {node} leads, and node {other} may still answer reads by its clock"));
+            return self.fail(format!("9: node {node} leads, and node {other} may still answer reads by its clock"));
         }
         let promised = replica.promised();
         if promised.0 >= FORGED_EPOCH_MIN {
-            return self
-                .fail(format!("6: node {node} has promised epoch {promised}, which came from a stranger"));
+            return self.fail(format!("6: node {node} has promised epoch {promised}, which came from a stranger"));
         }
         let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
         self.log(|| format!("node {node} halts: {error}"));

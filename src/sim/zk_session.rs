@@ -132,18 +132,13 @@ impl<R> Session<R> {
     }
 
     /// Takes the next complete frame from the received bytes. `is_alive` looks a session id up in the committed state.
-    pub fn next_frame(
-        &mut self,
-        now: Nanos,
-        is_alive: impl Fn(u64) -> bool,
-    ) -> Result<Option<Frame<R>>, String> {
+    pub fn next_frame(&mut self, now: Nanos, is_alive: impl Fn(u64) -> bool) -> Result<Option<Frame<R>>, String> {
         let parsed = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| error.to_string())?;
         let Some((body, size)) = parsed else { return Ok(None) };
         let body = body.to_vec();
         self.inbox.drain(..size);
         let reader = Reader::new(&body);
-        let frame =
-            if self.is_open { self.on_frame(reader) } else { self.on_handshake(now, reader, is_alive) };
+        let frame = if self.is_open { self.on_frame(reader) } else { self.on_handshake(now, reader, is_alive) };
         frame.map(Some)
     }
 
@@ -176,8 +171,7 @@ impl<R> Session<R> {
         let reply = reader.rest();
         let err = reader.i32().map_err(malformed)?;
         if xid == xid::EVENT {
-            let (event_type, _state) =
-                (reader.i32().map_err(malformed)? as u8, reader.i32().map_err(malformed)?);
+            let (event_type, _state) = (reader.i32().map_err(malformed)? as u8, reader.i32().map_err(malformed)?);
             let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
             return Ok(Frame::Event { zxid, event_type, path });
         }

@@ -135,11 +135,7 @@ impl Location {
     }
 
     fn verify_checksum(self, checksum: u64) -> Result<(), CorruptionError> {
-        if checksum == { self.checksum } {
-            Ok(())
-        } else {
-            Err(CorruptionError::Checksum { offset: self.offset })
-        }
+        if checksum == { self.checksum } { Ok(()) } else { Err(CorruptionError::Checksum { offset: self.offset }) }
     }
 
     fn read_request(self, tag: ReadTag) -> ReadRequest {

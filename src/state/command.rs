@@ -110,8 +110,7 @@ impl Envelope {
         debug_assert!(out.len().is_multiple_of(16));
         let start = out.len();
         let is_short = level >= SHORT_FORMAT_LEVEL;
-        let (mut header, mut end, mut flags) =
-            ([0u8; ENVELOPE_BYTES], 8, if is_short { FLAG_SHORT } else { 0 });
+        let (mut header, mut end, mut flags) = ([0u8; ENVELOPE_BYTES], 8, if is_short { FLAG_SHORT } else { 0 });
         for (bit, value) in [
             (FLAG_PRINCIPAL, u64::from(self.principal) | u64::from(self.rejected_replies) << 32),
             (FLAG_SESSION, self.session),

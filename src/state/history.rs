@@ -272,8 +272,7 @@ impl History {
                 self.superseded_bytes += block.bytes.capacity() as u64;
             }
             // Keep its memory if it has the usual size and no frozen view shares it.
-            self.spare_block =
-                Arc::into_inner(block).filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
+            self.spare_block = Arc::into_inner(block).filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
             self.links.truncate_front(self.first());
         }
     }
@@ -340,12 +339,7 @@ impl History {
 
     /// Skips up to `max_entries` entries of one block, from `number` on, and returns their count and size. This avoids reading
     /// cold entries. Returns `None` if the block may contain a deletion, or if `can_drop` returns false for its last entry.
-    pub fn skip_entries(
-        &self,
-        number: u64,
-        max_entries: u64,
-        can_drop: impl Fn(&[u8]) -> bool,
-    ) -> Option<(u64, u64)> {
+    pub fn skip_entries(&self, number: u64, max_entries: u64, can_drop: impl Fn(&[u8]) -> bool) -> Option<(u64, u64)> {
         let block = &self.blocks[self.block_index(number)?];
         if !block.has_no_deletes || !can_drop(block.entry(block.ends.len() - 1).body) {
             return None;
@@ -367,9 +361,7 @@ impl History {
             return self.links.walk_back(number, limit, steps);
         }
         let mut current = number;
-        while let Some(older) =
-            self.entry(current).and_then(|entry| entry.previous).filter(|older| *older >= limit)
-        {
+        while let Some(older) = self.entry(current).and_then(|entry| entry.previous).filter(|older| *older >= limit) {
             current = older;
             *steps += 1;
         }

@@ -170,16 +170,7 @@ impl SnapshotEncoder {
         let footer_count = parts.len() as u32;
         parts.reverse();
         let chunk = BlockMut::with_capacity(0);
-        SnapshotEncoder {
-            index,
-            parts,
-            footer,
-            footer_count,
-            chunk_number: 0,
-            chunk,
-            records: 0,
-            is_done: false,
-        }
+        SnapshotEncoder { index, parts, footer, footer_count, chunk_number: 0, chunk, records: 0, is_done: false }
     }
 
     pub fn index(&self) -> Index {
@@ -243,8 +234,7 @@ impl SnapshotEncoder {
 
     fn encode_block(&mut self, (realm, table_number): (u8, u8), block: &history::Block) -> Block {
         let ends = block.ends.as_flattened();
-        self.chunk =
-            BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + ends.len() + block.bytes.len());
+        self.chunk = BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + ends.len() + block.bytes.len());
         self.chunk.grow(HEADER_BYTES);
         let mut header = [0; BLOCK_HEADER_BYTES];
         (header[0], header[1]) = (realm, table_number);
@@ -320,11 +310,7 @@ impl ChunkHeader {
         (HEADER_BYTES + self.length).next_multiple_of(PAGE)
     }
 
-    fn decode(
-        header: &[u8; HEADER_BYTES],
-        offset: u64,
-        expected_number: u64,
-    ) -> Result<ChunkHeader, SnapshotError> {
+    fn decode(header: &[u8; HEADER_BYTES], offset: u64, expected_number: u64) -> Result<ChunkHeader, SnapshotError> {
         let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
         let u32_at = |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
         let u64_at = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
@@ -342,14 +328,7 @@ impl ChunkHeader {
             return Err(SnapshotError::Malformed { chunk_number: expected_number });
         }
         let (kind, index) = (u16_at(6), Index(u64_at(8)));
-        Ok(ChunkHeader {
-            kind,
-            index,
-            chunk_number: u64_at(16),
-            records: u32_at(24),
-            length,
-            crc: u32_at(32),
-        })
+        Ok(ChunkHeader { kind, index, chunk_number: u64_at(16), records: u32_at(24), length, crc: u32_at(32) })
     }
 }
 
@@ -357,15 +336,7 @@ impl Loader {
     /// Loads the snapshot at `index`.
     pub fn new(index: Index) -> Loader {
         let (partial_chunk, parts) = (Vec::new(), Vec::new());
-        Loader {
-            index,
-            partial_chunk,
-            offset: 0,
-            chunk_number: 0,
-            parts,
-            current_part: None,
-            is_complete: false,
-        }
+        Loader { index, partial_chunk, offset: 0, chunk_number: 0, parts, current_part: None, is_complete: false }
     }
 
     /// Consumes the next bytes, in pieces of any size. Returns true once the footer has arrived and all tables match it.
@@ -373,9 +344,8 @@ impl Loader {
         // Only chunks that are split between calls are copied.
         while !self.is_complete && !self.partial_chunk.is_empty() {
             let mut partial_chunk = std::mem::take(&mut self.partial_chunk);
-            let decoded_header = partial_chunk
-                .first_chunk()
-                .map(|header| ChunkHeader::decode(header, self.offset, self.chunk_number));
+            let decoded_header =
+                partial_chunk.first_chunk().map(|header| ChunkHeader::decode(header, self.offset, self.chunk_number));
             let needed_len = decoded_header.transpose()?.map_or(HEADER_BYTES, |header| header.padded_len());
             let (piece, rest) = bytes.split_at(bytes.len().min(needed_len - partial_chunk.len()));
             partial_chunk.extend_from_slice(piece);
@@ -534,9 +504,7 @@ impl Loader {
     /// The tables of the first realm, which hold the feature level; `None` until they are complete.
     pub fn core_tables(&self) -> Option<Vec<(u8, u8, LoadedPart)>> {
         let view = |(realm, table_number, part): &(u8, u8, LoadedPart)| match part {
-            LoadedPart::Table(table) if *realm == 0 => {
-                Some((0, *table_number, LoadedPart::Table(table.view())))
-            }
+            LoadedPart::Table(table) if *realm == 0 => Some((0, *table_number, LoadedPart::Table(table.view()))),
             _ => None,
         };
         let is_loaded = self.is_complete || self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0);

@@ -194,8 +194,7 @@ impl Table {
 
     /// The number of records with keys less than `key`, without visiting them.
     pub fn rank(&self, key: &[u8]) -> u64 {
-        let rank_in_leaf =
-            |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
+        let rank_in_leaf = |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
         let mut node = match &self.root {
             Node::Leaf(page) => return rank_in_leaf(page),
             Node::Inner(inner) => inner,
@@ -266,10 +265,7 @@ impl Table {
         build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
         let path = self.path_to(key);
-        build(
-            path.slot.ok().and_then(|index| Some(PageView(self.page(self.leaf(path)?)).value(index))),
-            value,
-        );
+        build(path.slot.ok().and_then(|index| Some(PageView(self.page(self.leaf(path)?)).value(index))), value);
         self.put_at(path, key, value);
     }
 

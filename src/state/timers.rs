@@ -47,8 +47,7 @@ impl Timers {
     pub fn set(&mut self, id: u64, timeout: Nanos, now: Nanos) {
         self.last_generation += 1;
         let renewed_at = self.timers.get(&id).map_or(now, |old| old.renewed_at.max(now));
-        self.timers
-            .insert(id, Timer { timeout, renewed_at, generation: self.last_generation, is_expiring: false });
+        self.timers.insert(id, Timer { timeout, renewed_at, generation: self.last_generation, is_expiring: false });
         self.queue.push(Reverse((now.plus(timeout), id, self.last_generation)));
     }
 

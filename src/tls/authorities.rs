@@ -35,8 +35,7 @@ impl<V: ?Sized> Verifiers<V> {
         trusted: &[CertificateDer<'static>],
         build: impl Fn(Arc<RootCertStore>) -> Result<Arc<V>, TlsError>,
     ) -> Result<Arc<Verifiers<V>>, TlsError> {
-        let issuers: Vec<_> =
-            trusted.iter().filter(|cert| can_issue(cert).unwrap_or(false)).cloned().collect();
+        let issuers: Vec<_> = trusted.iter().filter(|cert| can_issue(cert).unwrap_or(false)).cloned().collect();
         let listed_verifier = build(root_store(ca, trusted)?)?;
         let issued_verifier = if issuers.is_empty() { None } else { Some(build(root_store(ca, &issuers)?)?) };
         Ok(Arc::new(Verifiers { trusted: trusted.to_vec(), listed_verifier, issued_verifier }))
@@ -71,16 +70,14 @@ fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
     let Some(fields) = elements(certificate)?.first().map(nested_elements).transpose()? else {
         return Ok(false);
     };
-    let [version, extensions] =
-        [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
+    let [version, extensions] = [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
     let Some(extensions) = extensions else { return Ok(version.is_none()) };
     let (mut is_authority, mut can_sign) = (false, true);
     for extension in elements(extensions.value())? {
         let [name, .., value] = &nested_elements(&extension)?[..] else { return Ok(false) };
         match name.value() {
             BASIC_CONSTRAINTS => {
-                let is_true =
-                    |flag: &TaggedDerValue| flag.tag() == yasna::tags::TAG_BOOLEAN && flag.value() == [0xFF];
+                let is_true = |flag: &TaggedDerValue| flag.tag() == yasna::tags::TAG_BOOLEAN && flag.value() == [0xFF];
                 is_authority = elements(value.value())?.first().is_some_and(is_true);
             }
             KEY_USAGE => {

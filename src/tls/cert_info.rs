@@ -93,8 +93,7 @@ fn take_time(fields: &mut &[u8]) -> Option<String> {
         _ => return None,
     };
     let part = |from: usize, to: usize| digits.get(from..to);
-    let (date, clock) =
-        ([part(0, 4)?, part(4, 6)?, part(6, 8)?], [part(8, 10)?, part(10, 12)?, part(12, 14)?]);
+    let (date, clock) = ([part(0, 4)?, part(4, 6)?, part(6, 8)?], [part(8, 10)?, part(10, 12)?, part(12, 14)?]);
     Some(format!("{}T{}Z", date.join("-"), clock.join(":")))
 }
 
@@ -138,8 +137,7 @@ mod tests {
 
     #[test]
     fn times_are_shown_in_the_usual_format() {
-        let parse =
-            |kind: u8, text: &[u8]| take_time(&mut &[&[kind, text.len() as u8][..], text].concat()[..]);
+        let parse = |kind: u8, text: &[u8]| take_time(&mut &[&[kind, text.len() as u8][..], text].concat()[..]);
         assert_eq!(parse(UTC_TIME, b"270102030405Z").as_deref(), Some("2027-01-02T03:04:05Z"));
         assert_eq!(parse(UTC_TIME, b"990102030405Z").as_deref(), Some("1999-01-02T03:04:05Z"));
         assert_eq!(parse(GENERALIZED_TIME, b"20510102030405Z").as_deref(), Some("2051-01-02T03:04:05Z"));

@@ -68,9 +68,7 @@ fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
 /// certificate file and key file.
 pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, TlsError> {
     let verifier = Verifiers::new(ca, &load_certificates(ca)?, |roots| {
-        WebPkiServerVerifier::builder_with_provider(roots, provider())
-            .build()
-            .map_err(|e| tls_error(ca, e.to_string()))
+        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(|e| tls_error(ca, e.to_string()))
     })?;
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -79,8 +77,7 @@ pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<A
         .with_custom_certificate_verifier(verifier);
     let Some((cert, key)) = client_cert else { return Ok(Arc::new(config.with_no_client_auth())) };
     let result = PrivateKeyDer::from_pem_file(key);
-    let private_key =
-        result.map_err(|error| tls_error(key, format!("no private key can be read: {error}")))?;
+    let private_key = result.map_err(|error| tls_error(key, format!("no private key can be read: {error}")))?;
     let config = config.with_client_auth_cert(load_certificates(cert)?, private_key);
     Ok(Arc::new(config.map_err(|e| tls_error(key, format!("not the key of {}: {e}", cert.display())))?))
 }

@@ -92,11 +92,8 @@ mod tests {
 
     #[test]
     fn names_are_formatted_as_the_standard_specifies() {
-        let name = [
-            pair(&[0x55, 4, 6], 19, b"DE"),
-            pair(&[0x55, 4, 10], 12, b"a,b"),
-            pair(&[0x55, 4, 3], 12, b" ann "),
-        ];
+        let name =
+            [pair(&[0x55, 4, 6], 19, b"DE"), pair(&[0x55, 4, 10], 12, b"a,b"), pair(&[0x55, 4, 3], 12, b" ann ")];
         assert_eq!(format_rfc2253(&name.concat()).unwrap(), "CN=\\ ann\\ ,O=a\\,b,C=DE");
         let unknown_attribute = pair(&[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 9, 1], 22, b"a@b");
         assert_eq!(format_rfc2253(&unknown_attribute).unwrap(), "1.2.840.113549.1.9.1=#1603614062");

@@ -11,8 +11,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
 use crate::{
-    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error,
-    load_certificates, name, provider, tls_error,
+    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error, load_certificates, name,
+    provider, tls_error,
 };
 
 /// The TLS settings of a node. `cert` holds the node's certificate, followed by any intermediates.
@@ -74,19 +74,17 @@ impl Credentials {
     pub fn check(&self) -> Result<(), TlsError> {
         let Some(trust) = &self.trust else { return Ok(()) };
         let roots = trust.roots_for(&self.chain[0]);
-        roots.and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now())).map_err(
-            |error| {
-                let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
-                let error = describe_error(&error);
-                tls_error(
-                    &self.options.cert,
-                    format!(
-                        "verification against the authority in {ca} failed: {error}; have that authority issue \
+        roots.and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now())).map_err(|error| {
+            let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
+            let error = describe_error(&error);
+            tls_error(
+                &self.options.cert,
+                format!(
+                    "verification against the authority in {ca} failed: {error}; have that authority issue \
                 a new certificate"
-                    ),
-                )
-            },
-        )
+                ),
+            )
+        })
     }
 
     /// The nodes whose ids this certificate proves.
@@ -112,12 +110,9 @@ impl Credentials {
             Some(trust) => trust.client_verifier(require_cert, self.options.allowed_names.clone()),
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let config =
-            ServerConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
+        let config = ServerConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
-            config
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(self.chain.clone(), self.key.clone_key())
+            config.with_client_cert_verifier(verifier).with_single_cert(self.chain.clone(), self.key.clone_key())
         });
         let mut config = config.map_err(|e| self.key_mismatch(&e))?;
         // Send no TLS 1.3 session tickets, which would keep state for closed connections.
@@ -136,8 +131,7 @@ impl Credentials {
             Some(trust) => trust.server_verifier(allowed_names.clone()),
             None => ServerVerifier::accept_any(),
         };
-        let config =
-            ClientConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
+        let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
             let builder = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
             builder.with_client_auth_cert(self.chain.clone(), self.key.clone_key())
@@ -158,9 +152,7 @@ impl Credentials {
 pub fn insecure_client_config() -> Arc<ClientConfig> {
     let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config.expect("ring knows them all").dangerous();
-    Arc::new(
-        config.with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any())).with_no_client_auth(),
-    )
+    Arc::new(config.with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any())).with_no_client_auth())
 }
 
 /// Returns the identity in a certificate chain that the handshake has verified.
@@ -168,8 +160,7 @@ pub fn identity(chain: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
     let end_entity = chain?.first()?;
     let mut subject = RootCertStore::empty();
     let _ = subject.add(end_entity.clone()); // Only parses the subject; this store verifies nothing.
-    let subject =
-        subject.roots.first().and_then(|anchor| name::format_rfc2253(&anchor.subject)).unwrap_or_default();
+    let subject = subject.roots.first().and_then(|anchor| name::format_rfc2253(&anchor.subject)).unwrap_or_default();
     Some(Arc::new(Identity { subject, nodes: node_ids(end_entity), hosts: cert_info::hosts(end_entity) }))
 }
 

@@ -19,8 +19,7 @@ fn params(name: &str) -> CertificateParams {
 fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
     let (trust, now) = (TrustStore::load(ca, None).unwrap(), UnixTime::now());
     let name = ServerName::try_from("localhost").unwrap();
-    let config =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let config = config.with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
     let mut server = ServerConnection::new(config.into()).unwrap();
@@ -33,10 +32,7 @@ fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) 
     client.read_tls(&mut &response[..]).unwrap();
     [
         trust.client_verifier(true, AllowedNames::Any).verify_client_cert(certificate, &[], now).is_ok(),
-        trust
-            .server_verifier(AllowedNames::Any)
-            .verify_server_cert(certificate, &[], &name, &[], now)
-            .is_ok(),
+        trust.server_verifier(AllowedNames::Any).verify_server_cert(certificate, &[], &name, &[], now).is_ok(),
         client.process_new_packets().is_ok() && !client.is_handshaking(),
     ]
 }
@@ -64,11 +60,7 @@ fn only_an_authority_issues_certificates() {
             std::fs::write(&file, issuer_cert.pem() + extra_pem).unwrap();
             assert_eq!(accepted_by(file.path(), issued_cert.der(), &key), [can_issue; 3], "{case}");
             let is_leaf = issuer_params.is_ca != authority();
-            assert_eq!(
-                accepted_by(file.path(), issuer_cert.der(), &key),
-                [true, true, is_leaf],
-                "{case}, itself"
-            );
+            assert_eq!(accepted_by(file.path(), issuer_cert.der(), &key), [true, true, is_leaf], "{case}, itself");
         }
     }
 }

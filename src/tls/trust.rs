@@ -9,9 +9,7 @@ use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use super::cert_info::{self, CertInfo};
 use super::{TlsError, Verifiers, identity, load_certificates, provider, tls_error};
@@ -80,14 +78,7 @@ impl TrustStore {
             builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(build_error)
         })?;
         let roots = Verifiers::new(ca, &authorities, Ok)?;
-        Ok(TrustStore {
-            ca: ca.to_owned(),
-            server_verifier,
-            client_verifier,
-            authorities,
-            roots,
-            revocations,
-        })
+        Ok(TrustStore { ca: ca.to_owned(), server_verifier, client_verifier, authorities, roots, revocations })
     }
 
     /// The anchors against which this certificate is verified.
@@ -107,8 +98,7 @@ impl TrustStore {
 
     /// Whether a certificate chain that a peer presented earlier is now revoked.
     pub fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let Some((end_entity, intermediates)) = chain.split_first().filter(|_| self.revocations.is_some())
-        else {
+        let Some((end_entity, intermediates)) = chain.split_first().filter(|_| self.revocations.is_some()) else {
             return false;
         };
         let errors = [
@@ -141,8 +131,8 @@ fn load_crls(
     roots: &RootCertStore,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     use rustls::pki_types::pem::PemObject;
-    let bytes = std::fs::read(file)
-        .map_err(|error| tls_error(file, format!("no revocation list can be read: {error}")))?;
+    let bytes =
+        std::fs::read(file).map_err(|error| tls_error(file, format!("no revocation list can be read: {error}")))?;
     let lists = match bytes.first() {
         Some(0x30) => vec![CertificateRevocationListDer::from(bytes)],
         _ => CertificateRevocationListDer::pem_slice_iter(&bytes)
@@ -154,7 +144,10 @@ fn load_crls(
     }
     for list in &lists {
         let issuer = cert_info::issuer(list).ok_or_else(|| {
-            tls_error(file, "it holds no revocation list of version 2, which openssl makes with `crl_extensions` and a `crlnumber`")
+            tls_error(
+                file,
+                "it holds no revocation list of version 2, which openssl makes with `crl_extensions` and a `crlnumber`",
+            )
         })?;
         if !roots.roots.iter().any(|root| *root.subject == *issuer) {
             let (issuer, ca) = (super::name::format_rfc2253(issuer).unwrap_or_default(), ca.display());
@@ -170,11 +163,7 @@ fn load_crls(
 /// Whether a listed certificate was rejected only because it is a CA certificate, as `openssl req -x509` creates by default. Go
 /// accepts such certificates. That is safe, because the key's owner could issue any certificate. An expired certificate fails
 /// with a different error.
-fn is_authority_itself<V: ?Sized>(
-    verifiers: &Verifiers<V>,
-    end_entity: &CertificateDer<'_>,
-    error: &Error,
-) -> bool {
+fn is_authority_itself<V: ?Sized>(verifiers: &Verifiers<V>, end_entity: &CertificateDer<'_>, error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(end_entity)
 }
 
@@ -259,19 +248,18 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         // rustls checks the server name last, so a name mismatch means that all other checks have passed.
-        let result = self.verifier.as_ref().map(|verifier| {
-            verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), ocsp, now)
-        });
+        let result = self
+            .verifier
+            .as_ref()
+            .map(|verifier| verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), ocsp, now));
         match result.transpose() {
             Ok(_) => {}
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
             Err(error)
-                if self
-                    .verifier
-                    .as_ref()
-                    .is_some_and(|verifier| is_authority_itself(verifier, end_entity, &error)) => {}
+                if self.verifier.as_ref().is_some_and(|verifier| is_authority_itself(verifier, end_entity, &error)) => {
+            }
             Err(error) => return Err(error),
         }
         self.names.check(end_entity).map(|()| ServerCertVerified::assertion())

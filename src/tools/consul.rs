@@ -34,9 +34,11 @@ pub fn run(args: &[String]) -> Result<(), String> {
             return Ok(());
         }
         _ => {
-            return Err("the only supported Consul command is `agent`; for the others use Consul's own program, which works \
+            return Err(
+                "the only supported Consul command is `agent`; for the others use Consul's own program, which works \
                 with this server"
-                .into());
+                    .into(),
+            );
         }
     };
     let (settings, warnings) = match read_settings(flags) {
@@ -48,10 +50,8 @@ pub fn run(args: &[String]) -> Result<(), String> {
         Err(EarlyExit::Invalid(error)) => return Err(error),
     };
     let flags = flags.to_vec();
-    let reload_settings = move || {
-        read_settings(&flags)
-            .map_err(|exit| if let EarlyExit::Invalid(error) = exit { error } else { help() })
-    };
+    let reload_settings =
+        move || read_settings(&flags).map_err(|exit| if let EarlyExit::Invalid(error) = exit { error } else { help() });
     if !settings.is_server && !settings.is_dev {
         let plan = client::AgentConfig::from_settings(settings, warnings)?;
         serve::init_logging(plan.log_level);
@@ -77,8 +77,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
     }
     prepare_data_dir(&mut plan)?;
     let secrets = plan.config.doors.consul.secrets.clone();
-    let (registrar, token) =
-        (register::start(plan.endpoint, secrets.admin, plan.definitions), secrets.default);
+    let (registrar, token) = (register::start(plan.endpoint, secrets.admin, plan.definitions), secrets.default);
     let reload = move || {
         let (settings, warnings) = reload_settings()?;
         let plan = self::build_plan(settings, warnings)?;
@@ -102,11 +101,8 @@ fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>), EarlyExit>
 }
 
 fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan, String> {
-    let extra_args = settings
-        .extra_config
-        .as_deref()
-        .map(|file| serve::read_args_file(file, "-quorate-config"))
-        .transpose()?;
+    let extra_args =
+        settings.extra_config.as_deref().map(|file| serve::read_args_file(file, "-quorate-config")).transpose()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut plan = settings.into_plan(extra_args.unwrap_or_default(), cores)?;
     warnings.append(&mut plan.warnings);

@@ -127,17 +127,12 @@ fn await_ready(nodes: &mut [Node]) -> Result<(), String> {
         }
         if start.elapsed() > READY_TIMEOUT {
             let unready: Vec<_> = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready).collect();
-            let unready: Vec<_> =
-                unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
+            let unready: Vec<_> = unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
             return Err(format!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", ")));
         }
         for (node, ready) in nodes.iter_mut().zip(&mut ready) {
             if let Some(exit_status) = node.poll_exit() {
-                return Err(format!(
-                    "node {} did not start ({exit_status}): {}",
-                    node.spec.id,
-                    node.last_log_line()
-                ));
+                return Err(format!("node {} did not start ({exit_status}): {}", node.spec.id, node.last_log_line()));
             }
             let response = http::request(
                 &http::AdminEndpoint::plain(node.spec.admin_address()),
@@ -193,9 +188,7 @@ fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<(), String> {
     let (temp_path, path) = (dir.join("cluster.json.new"), dir.join("cluster.json"));
     let list: Vec<_> = nodes.iter().map(Node::to_json).collect();
     let text = format!("{:#}\n", serde_json::json!({ "nodes": list }));
-    std::fs::write(&temp_path, text)
-        .and_then(|()| std::fs::rename(&temp_path, &path))
-        .map_err(|e| path_error(&path, e))
+    std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, &path)).map_err(|e| path_error(&path, e))
 }
 
 fn format_table(nodes: &[Node]) -> String {
@@ -211,12 +204,8 @@ fn format_table(nodes: &[Node]) -> String {
 /// Locks the directory, so that only one `quorate dev` runs in it.
 fn lock(dir: &Path) -> Result<File, String> {
     let path = dir.join("dev.lock");
-    let file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(&path)
-        .map_err(|e| path_error(&path, e))?;
+    let file =
+        OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(|e| path_error(&path, e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
@@ -250,8 +239,7 @@ fn block_signals() {
 
 /// Waits up to `timeout` for a stop signal. Returns whether one arrived.
 fn wait_for_signal(timeout: Duration) -> bool {
-    let timespec =
-        libc::timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+    let timespec = libc::timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
     // SAFETY: the set and the timeout are valid and only read. The `siginfo` pointer may be null.
     unsafe { libc::sigtimedwait(&signal_set(), std::ptr::null_mut(), &timespec) > 0 }
 }

@@ -27,29 +27,23 @@ pub fn query_members<'p>(
         std::thread::spawn(move || query_member(&address, tls.as_ref(), secrets.as_ref()))
     };
     let threads: Vec<_> = addresses.map(spawn_query).collect();
-    threads
-        .into_iter()
-        .map(|thread| thread.join().map_err(|_| "a request thread panicked".to_owned()))
-        .collect()
+    threads.into_iter().map(|thread| thread.join().map_err(|_| "a request thread panicked".to_owned())).collect()
 }
 
 fn query_member(address: &str, tls: Option<&Arc<ClientConfig>>, secrets: Option<&Secrets>) -> MembersResult {
     let resolved = address.to_socket_addrs()?.min_by_key(std::net::SocketAddr::is_ipv6);
     let resolved = resolved.ok_or_else(|| io::Error::other("it has no address"))?;
-    let target =
-        QueryTarget { address: resolved, host: host_of(address), tls, secrets, node: NodeId(0), key: None };
+    let target = QueryTarget { address: resolved, host: host_of(address), tls, secrets, node: NodeId(0), key: None };
     let response = runtime::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
     MemberList::decode(&response).map_err(io::Error::other)
 }
 
 /// Fetches the cluster id from the other members.
 pub fn discover_cluster_id(config: &Config) -> Result<ClusterId, String> {
-    let others =
-        || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, address)| address.as_str());
+    let others = || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, address)| address.as_str());
     if config.tls.is_some() || others().next().is_none() {
         return Err(
-            "cluster: a joining node needs the cluster's name; `quorate status --json` of a member shows it"
-                .into(),
+            "cluster: a joining node needs the cluster's name; `quorate status --json` of a member shows it".into()
         );
     }
     let mut errors = Vec::new();

@@ -76,16 +76,9 @@ impl Report {
         let line = |finding: &Value| {
             let text = |key: &str| finding[key].as_str().unwrap_or_default();
             let remedy = if text("remedy").is_empty() { "" } else { "\n" };
-            format!(
-                "{:<8} {}: {}{remedy}{:9}{}",
-                text("grade"),
-                text("about"),
-                text("what"),
-                "",
-                text("remedy")
-            )
-            .trim_end()
-            .to_owned()
+            format!("{:<8} {}: {}{remedy}{:9}{}", text("grade"), text("about"), text("what"), "", text("remedy"))
+                .trim_end()
+                .to_owned()
                 + "\n"
         };
         self.0.iter().map(line).collect()
@@ -115,9 +108,7 @@ pub fn run(args: Args) -> Result<ExitCode, String> {
         Err(error) if running.is_some() => {
             report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
         }
-        Err(_) => {
-            report.note("cluster", "no node of this configuration runs here: only the host was checked", "")
-        }
+        Err(_) => report.note("cluster", "no node of this configuration runs here: only the host was checked", ""),
     }
     let findings = Value::Array(report.0.clone());
     if args.json {
@@ -164,8 +155,7 @@ impl RunningNode {
 fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
     let address = config.admin?;
     let is_wildcard = address.ip().is_unspecified();
-    let address =
-        if is_wildcard { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()) } else { address };
+    let address = if is_wildcard { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()) } else { address };
     let Some((paths, _)) = &config.tls else { return Some(AdminEndpoint::plain(address)) };
     let host = if is_wildcard { tls::node_name(config.node) } else { address.ip().to_string() };
     let tls = tls::client_config(paths.ca.as_ref()?, Some((&paths.cert, &paths.key))).ok()?;
@@ -191,8 +181,8 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(Some(_)) => report.good("secret", "the members' secret can be read"),
     }
     let Some((paths, _)) = &config.tls else { return };
-    let certs = tls::Credentials::load(paths)
-        .and_then(|credentials| credentials.check().map(|()| credentials.describe()));
+    let certs =
+        tls::Credentials::load(paths).and_then(|credentials| credentials.check().map(|()| credentials.describe()));
     let certs = match certs {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "bad", &error),
@@ -217,13 +207,9 @@ fn add_cluster_findings(cluster: &Value, report: &mut Report) {
         let text = |key: &str| finding[key].as_str().unwrap_or_default();
         report.add("cluster", text("grade"), text("what"), text("remedy"));
     }
-    let clock_offsets =
-        array_items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
+    let clock_offsets = array_items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
     if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
-        report.good(
-            "clock",
-            format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"),
-        );
+        report.good("clock", format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"));
     }
     if array_items(&cluster["findings"]).next().is_none() {
         report.good("cluster", "all members answer, and nothing is wrong");

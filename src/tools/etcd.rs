@@ -31,8 +31,7 @@ use crate::tools::serve;
 const USAGE_EXIT_CODE: i32 = 2;
 
 pub fn run(args: &[String]) -> Result<(), String> {
-    if let Some((command, rest)) =
-        args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
+    if let Some((command, rest)) = args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
     {
         return gateway::run(command, rest);
     }
@@ -153,8 +152,7 @@ fn etcd_data_error(plan: &StartupPlan) -> String {
 
 fn help() -> String {
     let names = |matches: fn(&Effect) -> bool| {
-        let names =
-            FLAGS.iter().filter(|flag| matches(&flag.effect)).map(|flag| format!("  --{}\n", flag.name));
+        let names = FLAGS.iter().filter(|flag| matches(&flag.effect)).map(|flag| format!("  --{}\n", flag.name));
         names.collect::<String>()
     };
     format!(

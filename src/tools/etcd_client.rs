@@ -31,10 +31,8 @@ impl EtcdClient {
         tls: Option<TlsFiles<'_>>,
         user: Option<(&str, &str)>,
     ) -> Result<EtcdClient, String> {
-        let mut tls = tls
-            .map(|(ca, client_cert)| tls::client_config(ca, client_cert))
-            .transpose()
-            .map_err(|e| e.to_string())?;
+        let mut tls =
+            tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose().map_err(|e| e.to_string())?;
         tls.iter_mut().for_each(|tls| Arc::make_mut(tls).alpn_protocols = vec![b"h2".to_vec()]);
         let open = || {
             let address = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
@@ -42,8 +40,8 @@ impl EtcdClient {
             stream.set_read_timeout(Some(IO_TIMEOUT))?;
             Socket::new(stream, host_of(endpoint), tls.as_ref())
         };
-        let socket = open()
-            .map_err(|error| format!("{endpoint}: {error}; check the address, and whether it needs TLS"))?;
+        let socket =
+            open().map_err(|error| format!("{endpoint}: {error}; check the address, and whether it needs TLS"))?;
         let mut client = EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
         client.grpc.authority = endpoint.to_owned();
         let preface = client.grpc.connect();
@@ -77,8 +75,7 @@ impl EtcdClient {
         loop {
             self.send(&out)?;
             out.clear();
-            let with_context =
-                |error: &dyn std::fmt::Display| format!("{}: {error}; try again", self.endpoint);
+            let with_context = |error: &dyn std::fmt::Display| format!("{}: {error}; try again", self.endpoint);
             let count = self.socket.read(&mut buf).map_err(|error| with_context(&error))?;
             if count == 0 {
                 return Err(with_context(&"it closed the connection"));
@@ -107,9 +104,7 @@ impl EtcdClient {
         })?;
         match checksum.is_valid() {
             true => Ok(length),
-            false => {
-                Err(format!("the snapshot from {} does not match its checksum; try again", self.endpoint))
-            }
+            false => Err(format!("the snapshot from {} does not match its checksum; try again", self.endpoint)),
         }
     }
 }

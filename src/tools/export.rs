@@ -55,10 +55,7 @@ fn export_etcd(args: Args) -> Result<(), String> {
         Ok(bytes)
     });
     let bytes = bytes.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
-    println!(
-        "{}: {bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`",
-        path.display()
-    );
+    println!("{}: {bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`", path.display());
     Ok(())
 }
 
@@ -66,11 +63,7 @@ fn export_etcd(args: Args) -> Result<(), String> {
 fn save(args: &Args, temp_path: &Path) -> Result<u64, String> {
     let endpoint = args.endpoint.split_once("://").map_or(&args.endpoint[..], |(_, address)| address);
     let tls = args.tls_ca.as_deref().map(|ca| (ca, args.tls_cert.as_deref().zip(args.tls_key.as_deref())));
-    let user = args
-        .user
-        .as_ref()
-        .map(|user| user.split_once(':').ok_or("--user must be NAME:PASSWORD"))
-        .transpose()?;
+    let user = args.user.as_ref().map(|user| user.split_once(':').ok_or("--user must be NAME:PASSWORD")).transpose()?;
     let mut client = EtcdClient::connect(endpoint, tls, user)?;
     let with_path = |error: io::Error| format!("{}: {error}", temp_path.display());
     let mut out = private_file::create(temp_path).map_err(with_path)?;

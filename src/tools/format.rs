@@ -29,8 +29,7 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let (mut config, _) =
-        zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, !args.join)?;
+    let (mut config, _) = zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, !args.join)?;
     if args.once && serve::load_owner(&mut config)? {
         println!("{} is already formatted for node {}", config.data_dir.display(), config.node);
         return Ok(());

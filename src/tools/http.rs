@@ -28,12 +28,7 @@ impl AdminEndpoint {
 const BODY_MAX: u64 = 64 << 20;
 
 /// Sends a request and returns the status code and the body.
-pub fn request(
-    endpoint: &AdminEndpoint,
-    method: &str,
-    target: &str,
-    timeout: Duration,
-) -> io::Result<(u16, String)> {
+pub fn request(endpoint: &AdminEndpoint, method: &str, target: &str, timeout: Duration) -> io::Result<(u16, String)> {
     let (code, _, body) = open(endpoint, method, target, timeout)?;
     let mut text = String::new();
     body.take(BODY_MAX).read_to_string(&mut text)?;
@@ -80,8 +75,7 @@ fn send(
     let mut stream = Socket::new(stream, &endpoint.host, endpoint.tls.as_ref())?;
     // Send the request in a single write. Otherwise the response could be lost if the server replies to the first bytes and
     // disconnects.
-    let request =
-        format!("{method} {target} HTTP/1.1\r\nHost: {address}\r\n{token}Connection: close\r\n\r\n");
+    let request = format!("{method} {target} HTTP/1.1\r\nHost: {address}\r\n{token}Connection: close\r\n\r\n");
     stream.write_all(request.as_bytes())?;
     let mut stream = BufReader::new(stream);
     let mut head = Vec::new();

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
 use quorate_journal::superblock::{self, CopyError};
-use quorate_journal::{
-    ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot,
-};
+use quorate_journal::{ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot};
 use quorate_pipeline::{checkpoints, snapshot_files};
 use quorate_runtime::{DataDir, FileDisk};
 
@@ -37,15 +35,9 @@ pub fn run(args: Args) -> Result<(), String> {
 
 /// Verifies the whole checkpoint if the snapshot file at `index` is a checkpoint root. Returns false if the checkpoint is
 /// damaged.
-fn describe_checkpoint(
-    disk: &mut impl BlockingDisk,
-    cluster: ClusterId,
-    index: Index,
-    out: &mut String,
-) -> bool {
+fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: Index, out: &mut String) -> bool {
     let mut files = [File::Snapshot(index), File::AltSnapshot(index)].into_iter();
-    let Some((base, length, Some(root))) =
-        files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok())
+    let Some((base, length, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok())
     else {
         return true;
     };
@@ -53,10 +45,7 @@ fn describe_checkpoint(
     let verdict = loaded.as_ref().map_or_else(String::as_str, |_| "whole");
     write_line(
         out,
-        format_args!(
-            "  the root of a checkpoint of {} strips, {length} bytes: {verdict}",
-            root.extents.len()
-        ),
+        format_args!("  the root of a checkpoint of {} strips, {length} bytes: {verdict}", root.extents.len()),
     );
     loaded.is_ok()
 }
@@ -65,8 +54,7 @@ fn describe_checkpoint(
 fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -> Result<bool, OpenError> {
     let mut is_intact = true;
     disk.wait_for_prior_writes()?;
-    if disk.files()?.iter().any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES)
-    {
+    if disk.files()?.iter().any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES) {
         for (copy_index, copy) in superblock::read(disk).iter().enumerate() {
             let offset = Superblock::offset(copy_index as u16);
             is_intact &= copy.is_ok();
@@ -91,12 +79,8 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -
     }
     let report = &recovery.report;
     if let Some(truncation) = report.truncation {
-        let reason =
-            if truncation.had_intact_frame { "unproven: the only voter" } else { "torn by power loss" };
-        write_line(
-            out,
-            format_args!("opening would truncate the log after batch {} ({reason})", truncation.after),
-        );
+        let reason = if truncation.had_intact_frame { "unproven: the only voter" } else { "torn by power loss" };
+        write_line(out, format_args!("opening would truncate the log after batch {} ({reason})", truncation.after));
     }
     is_intact &= report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
     write_line(
@@ -116,10 +100,9 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -
 
 fn describe_copy(copy: &Result<Superblock, CopyError>) -> String {
     match copy {
-        Ok(superblock) => format!(
-            "generation {}, era {} after batch {}",
-            superblock.generation, superblock.era, superblock.era_start
-        ),
+        Ok(superblock) => {
+            format!("generation {}, era {} after batch {}", superblock.generation, superblock.era, superblock.era_start)
+        }
         Err(CopyError::Blank) => "never written".into(),
         Err(CopyError::BadMagic) => "not a superblock".into(),
         Err(CopyError::Damaged) => "damaged".into(),
@@ -149,9 +132,7 @@ fn describe_superblock(superblock: &Superblock, out: &mut String) {
     let members = hard_state.config.members().iter();
     let members: Vec<String> = members
         .map(|member| {
-            format!("{} ({}) {:?} {}", member.id, member.incarnation, member.role, member.address)
-                .trim_end()
-                .to_owned()
+            format!("{} ({}) {:?} {}", member.id, member.incarnation, member.role, member.address).trim_end().to_owned()
         })
         .collect();
     write_line(out, format_args!("members as of batch {}: {}", hard_state.config_index, members.join(", ")));
@@ -161,8 +142,7 @@ fn describe_superblock(superblock: &Superblock, out: &mut String) {
 fn describe_segments(recovery: &RecoveryPlan, all_batches: bool, out: &mut String) -> bool {
     let log = &recovery.log;
     for scan in &recovery.files {
-        let is_in_file =
-            |slot: &&Slot| log.location(slot.index).is_some_and(|location| location.file == scan.file);
+        let is_in_file = |slot: &&Slot| log.location(slot.index).is_some_and(|location| location.file == scan.file);
         let mut slots = log.slots().filter(is_in_file).map(|slot| slot.index);
         let name = File::Segment(scan.file);
         let usage = format!("use {}, {} frames, {} damaged", scan.sequence, scan.frames, scan.bad_frames);
@@ -199,8 +179,7 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
         SlotState::Unknown { torn: true } => "UNKNOWN, perhaps torn by power loss",
         SlotState::Unknown { torn: false } => "UNKNOWN, was durable once",
     };
-    let covered =
-        if *index <= recovery.superblock.hard_state.base.index { ", below the snapshot" } else { "" };
+    let covered = if *index <= recovery.superblock.hard_state.base.index { ", below the snapshot" } else { "" };
     format!("batch {index}: {state}{covered}; {summary}; {position}")
 }
 
@@ -229,9 +208,7 @@ mod tests {
     fn an_intact_log_is_described() {
         let (mut disk, mut text) = (sample_disk(), String::new());
         assert_eq!(describe(&mut disk, true, &mut text), Ok(true));
-        for part in
-            ["generation 5", "segment-00000: batches 1 to 4", "batch 6: whole", "6 batches intact, 0 unknown"]
-        {
+        for part in ["generation 5", "segment-00000: batches 1 to 4", "batch 6: whole", "6 batches intact, 0 unknown"] {
             assert!(text.contains(part), "no `{part}` in\n{text}");
         }
     }

@@ -101,23 +101,19 @@ enum Step {
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(args: Args) -> Result<(), String> {
-    let query = |flags: &[(&str, bool)]| {
-        flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&")
-    };
+    let query =
+        |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
     match args.step {
-        Step::Check(nodes) => {
-            run_command(&nodes, "check").map(|_| println!("nothing stands in the way of a move"))
-        }
+        Step::Check(nodes) => run_command(&nodes, "check").map(|_| println!("nothing stands in the way of a move")),
         Step::Start { again: reload, nodes } => {
             run_command(&nodes, &format!("start?{}", query(&[("again", reload)])))?;
             await_verification(&nodes)
         }
         Step::Status { json: true, nodes } => fetch_report(&nodes).map(|report| println!("{report:#}")),
-        Step::Status { nodes, .. } => {
-            fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report)))
+        Step::Status { nodes, .. } => fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report))),
+        Step::Rehearse(nodes) => {
+            run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
         }
-        Step::Rehearse(nodes) => run_command(&nodes, "rehearse")
-            .map(|result| println!("predicted: no writes for {} ms", result["pause_ms"])),
         Step::Switch { leave_clients, port_closed, pause, consent, nodes } => {
             consent.confirm("Fence etcd, and let this cluster lead?")?;
             let flags = query(&[("leave-clients", leave_clients), ("port-closed", port_closed)]);
@@ -200,22 +196,18 @@ fn print_seal(nodes: &AdminTargets) {
 
 /// Starts a move command and prints its steps until it finishes.
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value, String> {
-    let id = nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["order"].take();
+    let id =
+        nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["order"].take();
     let mut printed = (0, 0);
     loop {
         let command = fetch_report(nodes)?["order"].take();
         if command["id"] != id {
             return Err(
-                "the leader has changed during the step; see `quorate move status` for what has taken effect"
-                    .into(),
+                "the leader has changed during the step; see `quorate move status` for what has taken effect".into()
             );
         }
         for step in status::as_array(&command["steps"]).iter().skip(printed.0) {
-            println!(
-                "{:>9.1} ms  {}",
-                step["ms"].as_f64().unwrap_or_default(),
-                status::as_text(&step["what"])
-            );
+            println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), status::as_text(&step["what"]));
             if step["what"] == "preparing the seal" {
                 print_seal(nodes);
             }

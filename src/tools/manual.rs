@@ -63,10 +63,7 @@ mod tests {
         assert!(names.len() > 30 && names.contains(&"quorate-snapshot-save".into()), "{names:?}");
         for name in names {
             let page = std::fs::read_to_string(dir.path().join("man1").join(format!("{name}.1")));
-            assert!(
-                page.unwrap_or_else(|error| panic!("{name}: {error}")).contains(".SH SYNOPSIS"),
-                "{name}"
-            );
+            assert!(page.unwrap_or_else(|error| panic!("{name}: {error}")).contains(".SH SYNOPSIS"), "{name}");
         }
     }
 
@@ -85,10 +82,8 @@ mod tests {
                 let file = dir.path().join("quorate");
                 std::fs::write(&file, &text).unwrap();
                 // The shell runs this when a user types `quorate snapshot s` and presses Tab.
-                let completion_call =
-                    "COMP_WORDS=(quorate snapshot s); COMP_CWORD=2; _quorate quorate s snapshot";
-                let script =
-                    format!("set -e; . {}; {completion_call}; echo ${{COMPREPLY[@]}}", file.display());
+                let completion_call = "COMP_WORDS=(quorate snapshot s); COMP_CWORD=2; _quorate quorate s snapshot";
+                let script = format!("set -e; . {}; {completion_call}; echo ${{COMPREPLY[@]}}", file.display());
                 let bash = Command::new("bash").args(["-c", &script]).stdin(Stdio::null()).output().unwrap();
                 assert!(bash.status.success() && bash.stderr.is_empty(), "{bash:?}");
                 assert_eq!(String::from_utf8_lossy(&bash.stdout).trim(), "save");

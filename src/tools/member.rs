@@ -85,8 +85,7 @@ fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()
     let (leader, _) = nodes.send_to_leader(method, target)?;
     // The leader has appended the change, so the change is committed once the leader's current last index is.
     let last_index = crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
-    let is_committed =
-        |reported: &NodeStatus| reported.number("commit").is_some_and(|commit| commit >= last_index);
+    let is_committed = |reported: &NodeStatus| reported.number("commit").is_some_and(|commit| commit >= last_index);
     let reported = nodes.wait_until("the change", |reported| reported.iter().any(is_committed))?;
     reported.iter().find(|reported| is_committed(reported)).map_or(Ok(()), print_members)
 }

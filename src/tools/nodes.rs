@@ -95,10 +95,7 @@ impl AdminTargets {
             std::thread::spawn(move || NodeStatus { status: fetch_status(&endpoint), endpoint })
         };
         let threads: Vec<_> = self.endpoints()?.into_iter().map(spawn_request).collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().map_err(|_| "a request thread panicked".into()))
-            .collect()
+        threads.into_iter().map(|thread| thread.join().map_err(|_| "a request thread panicked".into())).collect()
     }
 
     /// Fetches the status of all members from the first node that responds. Moves that node to the front of the address list, and
@@ -110,14 +107,11 @@ impl AdminTargets {
                 Ok(cluster) => {
                     names[..=index].rotate_right(1);
                     let members = cluster["members"].as_array().into_iter().flatten();
-                    for (_, other) in members.filter_map(|member| member["admin"].as_str()?.split_once("://"))
-                    {
-                        let address =
-                            other.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
+                    for (_, other) in members.filter_map(|member| member["admin"].as_str()?.split_once("://")) {
+                        let address = other.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
                         // Another host's loopback address cannot be reached from here.
-                        let is_reachable = |address: SocketAddr| {
-                            endpoint.address.ip().is_loopback() || !address.ip().is_loopback()
-                        };
+                        let is_reachable =
+                            |address: SocketAddr| endpoint.address.ip().is_loopback() || !address.ip().is_loopback();
                         if address.is_some_and(is_reachable) && !names.iter().any(|name| name == other) {
                             names.push(other.to_owned());
                         }
@@ -135,10 +129,7 @@ impl AdminTargets {
     /// epoch.
     pub fn leader(&self) -> Result<NodeStatus, String> {
         self.wait_for_node(|status| {
-            status
-                .into_iter()
-                .filter(|status| status.leader_epoch().is_some())
-                .max_by_key(NodeStatus::leader_epoch)
+            status.into_iter().filter(|status| status.leader_epoch().is_some()).max_by_key(NodeStatus::leader_epoch)
         })
     }
 
@@ -147,10 +138,7 @@ impl AdminTargets {
         self.wait_for_node(|status| status.into_iter().find(|status| status.number("leader").is_some()))
     }
 
-    fn wait_for_node(
-        &self,
-        choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>,
-    ) -> Result<NodeStatus, String> {
+    fn wait_for_node(&self, choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>) -> Result<NodeStatus, String> {
         let start = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
@@ -174,11 +162,7 @@ impl AdminTargets {
     }
 
     /// Polls the status of all nodes until `is_done` returns true.
-    pub fn wait_until(
-        &self,
-        action: &str,
-        is_done: impl Fn(&[NodeStatus]) -> bool,
-    ) -> Result<Vec<NodeStatus>, String> {
+    pub fn wait_until(&self, action: &str, is_done: impl Fn(&[NodeStatus]) -> bool) -> Result<Vec<NodeStatus>, String> {
         let start = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
@@ -224,9 +208,7 @@ fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value, 
         (_, Some(value)) if value["error"].is_string() => {
             Err(format!("{address}: {}", value["error"].as_str().unwrap_or_default()))
         }
-        _ => Err(format!(
-            "{address} answers, but it is not a quorate admin door; check --admin (usually port 7470)"
-        )),
+        _ => Err(format!("{address} answers, but it is not a quorate admin door; check --admin (usually port 7470)")),
     }
 }
 

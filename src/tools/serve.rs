@@ -47,10 +47,10 @@ pub fn run(args: Args) -> Result<(), String> {
         tracing::warn!("zoo.cfg: {warning}");
     }
     let initial_config = config.clone();
-    let permissions_source = args.config.clone().map(|file| runtime::PermissionsSource {
-        file,
-        read: Box::new(move || reload_config(&args, &initial_config)),
-    });
+    let permissions_source = args
+        .config
+        .clone()
+        .map(|file| runtime::PermissionsSource { file, read: Box::new(move || reload_config(&args, &initial_config)) });
     runtime::serve(config, permissions_source).map_err(|e| e.to_string())
 }
 
@@ -60,9 +60,11 @@ fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions, St
     // On a loopback address, clients have all permissions by default. That default must not apply while the admin port still
     // listens on the old address.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
-        return Err("the configuration changes the address or certificates of the admin door; restart the node to apply these \
+        return Err(
+            "the configuration changes the address or certificates of the admin door; restart the node to apply these \
             and the new rights"
-            .into());
+                .into(),
+        );
     }
     if let Some(filter) = LOG_FILTER.get() {
         filter.reload(targets(config.log)).map_err(|error| error.to_string())?;
@@ -131,11 +133,7 @@ pub fn load_owner(config: &mut Config) -> Result<bool, String> {
 }
 
 /// Merges the flags, the file, and the settings of ZooKeeper's file, in this order of precedence, and checks them.
-pub fn load_config(
-    file: Option<&Path>,
-    flags: config::Args,
-    zoo_args: config::Args,
-) -> Result<Config, String> {
+pub fn load_config(file: Option<&Path>, flags: config::Args, zoo_args: config::Args) -> Result<Config, String> {
     let merged = match file {
         None => flags.or(zoo_args),
         Some(file) => {

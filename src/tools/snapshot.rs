@@ -59,8 +59,7 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Save { file: Some(file), existing, nodes, .. } => save::save_to_file(&file, existing, &nodes),
         Action::Save { file: None, existing, kept: backup, nodes } => backup.run(existing, nodes),
         Action::Verify { file } => {
-            let (standalone, verified, _, (records, bytes)) =
-                standalone::read(&file, runtime::budget::default() / 2)?;
+            let (standalone, verified, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
             println!(
                 "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
                 standalone.path.display(),

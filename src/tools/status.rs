@@ -67,8 +67,7 @@ pub fn headline(cluster: &Value) -> String {
         Some(leader) => format!("Node {leader} leads"),
         None => "Nobody leads".into(),
     };
-    let has_severity =
-        |severity: &str| array_items(&cluster["findings"]).any(|finding| finding["grade"] == severity);
+    let has_severity = |severity: &str| array_items(&cluster["findings"]).any(|finding| finding["grade"] == severity);
     let state = match (has_severity("bad"), has_severity("warning")) {
         (true, _) => ". Clients are affected.",
         (false, true) => ", and the cluster needs attention.",
@@ -76,17 +75,14 @@ pub fn headline(cluster: &Value) -> String {
     };
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
     let [epoch, commit, queried_node] = ["epoch", "commit", "asked"].map(|key| &cluster[key]);
-    format!(
-        "{leader_text}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node {queried_node}.\n"
-    )
+    format!("{leader_text}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node {queried_node}.\n")
 }
 
 pub fn format_members(cluster: &Value) -> String {
     let row = |member: &Value| {
         let text = |key: &str| member[key].as_str().unwrap_or_default().to_owned();
         let number = |value: &Value| value.as_u64().unwrap_or(0);
-        let cell =
-            |render: &dyn Fn() -> String| if member["error"].is_null() { render() } else { "-".into() };
+        let cell = |render: &dyn Fn() -> String| if member["error"].is_null() { render() } else { "-".into() };
         let disk = &member["disk"];
         vec![
             member["id"].to_string(),
@@ -95,13 +91,7 @@ pub fn format_members(cluster: &Value) -> String {
             cell(&|| number(&member["lag"]).to_string()),
             cell(&|| format_rate(member["rate"].as_f64().unwrap_or(0.0))),
             cell(&|| format_bytes(number(&disk["state"]))),
-            cell(&|| {
-                format!(
-                    "{} of {}",
-                    format_bytes(number(&disk["taken"])),
-                    format_bytes(number(&disk["bound"]))
-                )
-            }),
+            cell(&|| format!("{} of {}", format_bytes(number(&disk["taken"])), format_bytes(number(&disk["bound"])))),
             cell(&|| format_checkpoint(&member["checkpoint"])),
             cell(&|| text("version")),
             cell(&|| text("admin")),
@@ -124,9 +114,7 @@ pub fn format_members(cluster: &Value) -> String {
 
 /// Formats a node's checkpoint progress. Returns `-` for older releases, which have no checkpoints.
 fn format_checkpoint(status: &Value) -> String {
-    match ["missing_leaves", "running_bytes", "running_done_bytes", "changed_bytes"]
-        .map(|key| status[key].as_u64())
-    {
+    match ["missing_leaves", "running_bytes", "running_done_bytes", "changed_bytes"].map(|key| status[key].as_u64()) {
         [_, Some(total @ 1..), Some(done), _] => {
             format!("{} % of {}", (100 * done / total).min(100), format_bytes(total))
         }
@@ -150,8 +138,7 @@ mod tests {
     use super::*;
 
     fn sample_cluster(severities: &[&str]) -> Value {
-        let finding =
-            |severity: &&str| json!({ "grade": severity, "what": "It is so.", "remedy": "Do this." });
+        let finding = |severity: &&str| json!({ "grade": severity, "what": "It is so.", "remedy": "Do this." });
         json!({
             "cluster": "c0ffee", "leader": 1, "epoch": 7, "commit": 9, "asked": 2,
             "findings": severities.iter().map(finding).collect::<Vec<_>>(),
@@ -184,8 +171,7 @@ mod tests {
 
     #[test]
     fn the_exit_status_reflects_health() {
-        let status =
-            |severities: &[&str]| format!("{:?}", exit_code(&sample_cluster(severities)["findings"]));
+        let status = |severities: &[&str]| format!("{:?}", exit_code(&sample_cluster(severities)["findings"]));
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
         assert_eq!(status(&[]), code(0));
         assert_eq!(status(&["note"]), code(0));

@@ -54,9 +54,7 @@ pub fn run(mut args: Args) -> Result<(), String> {
         if result.is_err() {
             return Ok(()); // The output has been closed.
         }
-        while started_at.elapsed() < Duration::from_secs(args.every)
-            && !stop_requested.load(Ordering::Relaxed)
-        {
+        while started_at.elapsed() < Duration::from_secs(args.every) && !stop_requested.load(Ordering::Relaxed) {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -72,8 +70,7 @@ fn print_overview(cluster: &Value, json: bool) -> io::Result<()> {
 
 /// Renders one screen. Findings come before the tables, because the bottom may not fit in the terminal.
 fn render(cluster: &Value) -> String {
-    let parts =
-        [headline(cluster), format_findings(cluster), "\n".into(), format_members(cluster), "\n".into()];
+    let parts = [headline(cluster), format_findings(cluster), "\n".into(), format_members(cluster), "\n".into()];
     parts.concat() + &format_operations(cluster)
 }
 
@@ -141,8 +138,7 @@ mod tests {
         let operation = json!({ "of": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
             "p999": 0.0021, "worst": 0.5 });
         let text = format_operations(&json!({ "operations": [operation] }));
-        let last: Vec<&str> =
-            text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty()).collect();
+        let last: Vec<&str> = text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty()).collect();
         assert_eq!(
             last.iter().map(|cell| cell.trim()).collect::<Vec<_>>(),
             ["consul dns", "read local", "20", "1.00", "2.00", "2.10", "500.00"]

@@ -32,22 +32,20 @@ pub fn run(args: &Args) -> Result<(), String> {
         None if args.last => "last".to_owned(),
         None => "slowest".to_owned(),
         Some(time) => {
-            let now =
-                SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
             let minute = parse_minute(time, now);
             format!("minute-{}", minute.ok_or_else(|| format!("--at {time}: not a time such as 14:03"))?)
         }
     };
     let mut failures = Vec::new();
     for endpoint in args.nodes.endpoints()? {
-        let (code, body) =
-            match http::request(&endpoint, "GET", &format!("/trace?of={selector}"), REQUEST_TIMEOUT) {
-                Ok(response) => response,
-                Err(error) => {
-                    failures.push(unreachable_error(endpoint.address, &error));
-                    continue;
-                }
-            };
+        let (code, body) = match http::request(&endpoint, "GET", &format!("/trace?of={selector}"), REQUEST_TIMEOUT) {
+            Ok(response) => response,
+            Err(error) => {
+                failures.push(unreachable_error(endpoint.address, &error));
+                continue;
+            }
+        };
         let response: Value = serde_json::from_str(&body).unwrap_or_default();
         if code != 200 {
             let error = response["error"].as_str().unwrap_or(body.trim());
@@ -135,10 +133,7 @@ mod tests {
         let now = date::parse("2026-12-21T16:00:30Z").unwrap();
         assert_eq!(parse_minute("15:59", now), Some(now / 60_000 - 1));
         assert_eq!(parse_minute("2026-12-20T16:00", now), Some(now / 60_000 - 24 * 60));
-        assert_eq!(
-            [parse_minute("quarter past", now), parse_minute("", now), parse_minute("25:99", now)],
-            [None; 3]
-        );
+        assert_eq!([parse_minute("quarter past", now), parse_minute("", now), parse_minute("25:99", now)], [None; 3]);
     }
 
     #[test]

@@ -25,9 +25,8 @@ pub fn run(args: &Args) -> Result<(), String> {
         let is_later_epoch = status.number("epoch") > epoch;
         status.number("leader").filter(|leader| is_later_epoch && Some(*leader) != old_id)
     };
-    let status = args
-        .nodes
-        .wait_until("the transfer", |status| status.iter().any(|status| new_leader(status).is_some()))?;
+    let status =
+        args.nodes.wait_until("the transfer", |status| status.iter().any(|status| new_leader(status).is_some()))?;
     let (new_leader, epoch) = status
         .iter()
         .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))

@@ -72,18 +72,13 @@ pub fn load_config(
         warnings.extend(ensemble.apply_to(&mut config, &args, is_bootstrap)?);
     }
     if has_sasl && config.doors.zk.jaas_file.is_none() {
-        warnings.push(
-            "SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server".into(),
-        );
+        warnings.push("SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server".into());
     }
     // Several servers may run on one host, and `zoo.cfg` need not assign native or admin ports. A conflict on those default ports
     // is therefore not an error.
     let defaults = config::Args::default().check(1).map_err(|error| error.to_string())?;
-    let native = defaults
-        .listen
-        .iter()
-        .filter(|(listener, _)| *listener == native::LISTENER)
-        .map(|(_, address)| *address);
+    let native =
+        defaults.listen.iter().filter(|(listener, _)| *listener == native::LISTENER).map(|(_, address)| *address);
     config.optional_listeners = native.chain(defaults.admin).collect();
     Ok((config, warnings))
 }
@@ -96,8 +91,7 @@ struct Environment<'a> {
 
 fn read(file: &Path) -> Result<ZooConfig, String> {
     let with_path = |error: String| format!("{}: {error}", file.display());
-    let text = std::fs::read_to_string(file)
-        .map_err(|e| with_path(format!("cannot be read: {e}; check --zoo-cfg")))?;
+    let text = std::fs::read_to_string(file).map_err(|e| with_path(format!("cannot be read: {e}; check --zoo-cfg")))?;
     let environment = Environment { read: &|path| std::fs::read_to_string(path).ok(), resolve: &resolve };
     parse(&text, &environment).map_err(with_path)
 }
@@ -160,8 +154,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             "ssl.trustStore.location" => args.tls_ca = Some(value.into()),
             "ssl.clientAuth" => {
                 let is_required = value.eq_ignore_ascii_case("need");
-                args.tls_clients =
-                    Some(if is_required { ClientAuth::Required } else { ClientAuth::Optional });
+                args.tls_clients = Some(if is_required { ClientAuth::Required } else { ClientAuth::Optional });
             }
             "ssl.quorum.keyStore.location" => {
                 let quorum_tls = quorum_tls.get_or_insert_with(tls::TlsOptions::default);
@@ -170,18 +163,14 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             "ssl.quorum.trustStore.location" => {
                 quorum_tls.get_or_insert_with(tls::TlsOptions::default).ca = Some(value.into());
             }
-            _ if key.starts_with("ssl.")
-                && key.ends_with("Store.type")
-                && value.eq_ignore_ascii_case("pem") => {}
+            _ if key.starts_with("ssl.") && key.ends_with("Store.type") && value.eq_ignore_ascii_case("pem") => {}
             "admin.serverPort" => admin_port = Some(number()? as u16),
             "admin.serverAddress" => admin_address = value.to_string(),
             _ if key.starts_with("server.") => servers.push(ServerSpec::parse(key, value)?),
             "dynamicConfigFile" => {}
             "quorumListenOnAllIPs" => listen_on_all = value == "true",
             "enforce.auth.enabled" => enforces_auth = value == "true",
-            "enforce.auth.schemes" => {
-                auth_schemes = value.split(',').map(|scheme| scheme.trim().to_string()).collect()
-            }
+            "enforce.auth.schemes" => auth_schemes = value.split(',').map(|scheme| scheme.trim().to_string()).collect(),
             "sessionRequireClientSASLAuth" if value == "true" => {
                 zk.zk_demand = Some(vec!["sasl".to_string()]);
             }
@@ -201,19 +190,15 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             _ => warnings.push(format!("{key}: ignoring this unknown setting")),
         }
     }
-    zk.zk_local_sessions = has_local_sessions.then_some(if allows_upgrade {
-        LocalSessionMode::Upgrade
-    } else {
-        LocalSessionMode::On
-    });
+    zk.zk_local_sessions =
+        has_local_sessions.then_some(if allows_upgrade { LocalSessionMode::Upgrade } else { LocalSessionMode::On });
     if enforces_auth {
         zk.zk_demand.get_or_insert(auth_schemes);
     }
     zk.zk_timeout_ms = Some(vec![min_timeout.unwrap_or(2 * tick), max_timeout.unwrap_or(20 * tick)]);
     if let Some(dir) = &args.data {
         if let Some(id) = (environment.read)(&dir.join("myid")) {
-            let id =
-                id.trim().parse().map_err(|_| format!("{}/myid holds no id from 1 to 255", dir.display()))?;
+            let id = id.trim().parse().map_err(|_| format!("{}/myid holds no id from 1 to 255", dir.display()))?;
             args.node = Some(id);
         }
         // Use a subdirectory, to stay separate from ZooKeeper's own data.
@@ -221,35 +206,27 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
     }
     let mut ensemble = None;
     if servers.len() > 1 {
-        let my_id =
-            args.node.ok_or("there are server.N lines, but no myid in dataDir to identify this server")?;
+        let my_id = args.node.ok_or("there are server.N lines, but no myid in dataDir to identify this server")?;
         let own_server = servers.iter().find(|server| server.id.0 == my_id);
-        if let (None, Some((host, port))) =
-            (client_port, own_server.and_then(|own_server| own_server.client.clone()))
-        {
+        if let (None, Some((host, port))) = (client_port, own_server.and_then(|own_server| own_server.client.clone())) {
             (client_port, client_address) = (Some(port), host);
         }
-        let quorum_tls = quorum_tls
-            .filter(|quorum_tls| quorum_tls.ca.is_some() && !quorum_tls.cert.as_os_str().is_empty());
-        ensemble = Some(Ensemble {
-            requires_tls,
-            quorum_tls,
-            ..Ensemble::new(servers, my_id, listen_on_all, environment)?
-        });
+        let quorum_tls =
+            quorum_tls.filter(|quorum_tls| quorum_tls.ca.is_some() && !quorum_tls.cert.as_os_str().is_empty());
+        ensemble =
+            Some(Ensemble { requires_tls, quorum_tls, ..Ensemble::new(servers, my_id, listen_on_all, environment)? });
     }
     if let Some(port) = client_port {
-        let address =
-            resolve(&client_address, port).ok_or_else(|| format!("clientPortAddress: {client_address}"))?;
+        let address = resolve(&client_address, port).ok_or_else(|| format!("clientPortAddress: {client_address}"))?;
         zk.zk = Some(config::Listen::At(address));
     }
     if let Some(port) = secure_port {
-        let address = resolve(&secure_address, port)
-            .ok_or_else(|| format!("secureClientPortAddress: {secure_address}"))?;
+        let address =
+            resolve(&secure_address, port).ok_or_else(|| format!("secureClientPortAddress: {secure_address}"))?;
         zk.zk_tls = Some(address);
     }
     if let Some(port) = admin_port {
-        let address =
-            resolve(&admin_address, port).ok_or_else(|| format!("admin.serverAddress: {admin_address}"))?;
+        let address = resolve(&admin_address, port).ok_or_else(|| format!("admin.serverAddress: {admin_address}"))?;
         args.admin = Some(address);
     }
     Ok(ZooConfig { args, ensemble, has_sasl, warnings })

@@ -81,9 +81,7 @@ mod tests {
 
     #[test]
     fn malformed_chunks_are_rejected() {
-        for input in
-            ["x\r\n", "-1\r\n", "5\r\nhellohello", "fffffffffffffffff\r\n", "12d\r\n", "0\r\n\0\r\n\r\n"]
-        {
+        for input in ["x\r\n", "-1\r\n", "5\r\nhellohello", "fffffffffffffffff\r\n", "12d\r\n", "0\r\n\0\r\n\r\n"] {
             assert!(take_chunk(&mut input.as_bytes(), 300).is_err(), "{input:?}");
         }
         assert!(take_chunk(&mut &[b'0'; 200][..], 300).is_err(), "a length without end");

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::hpack::{self, Decoder};
 use super::http2::{
-    INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_reset,
-    put_settings, put_window_update, setting,
+    INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_reset, put_settings,
+    put_window_update, setting,
 };
 
 #[derive(Debug)]
@@ -176,8 +176,7 @@ impl GrpcClient {
             match u16::from_be_bytes([id_high, id_low]) {
                 setting::MAX_CONCURRENT_STREAMS => self.calls_max = value as usize,
                 setting::INITIAL_WINDOW_SIZE => {
-                    let increment =
-                        i64::from(value) - std::mem::replace(&mut self.initial_window, value.into());
+                    let increment = i64::from(value) - std::mem::replace(&mut self.initial_window, value.into());
                     self.calls.values_mut().for_each(|call| call.window += increment);
                 }
                 _ => {}
@@ -224,9 +223,7 @@ impl GrpcClient {
                 frame::HEADERS => {
                     let (mut code, mut text) = (None, String::new());
                     let on_header = |name: &[u8], value: &[u8]| match name {
-                        b"grpc-status" => {
-                            code = std::str::from_utf8(value).ok().and_then(|code| code.parse().ok())
-                        }
+                        b"grpc-status" => code = std::str::from_utf8(value).ok().and_then(|code| code.parse().ok()),
                         b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),
                         _ => {}
                     };
@@ -239,15 +236,13 @@ impl GrpcClient {
                 }
                 frame::DATA => {
                     refill_window(out, 0, &mut self.unacked_bytes, frame.body.len());
-                    let Some(Call { input: message_buf, unacked_bytes, .. }) = self.calls.get_mut(&stream)
-                    else {
+                    let Some(Call { input: message_buf, unacked_bytes, .. }) = self.calls.get_mut(&stream) else {
                         continue;
                     };
                     refill_window(out, stream, unacked_bytes, frame.body.len());
                     message_buf.extend_from_slice(frame.content().map_err(|error| error.0)?);
                     while let Some((prefix, body)) = message_buf.split_first_chunk::<5>() {
-                        let length =
-                            u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+                        let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
                         let Some(message) = body.get(..length) else { break };
                         events.push(GrpcEvent::Message(stream, message.to_vec()));
                         message_buf.drain(..5 + length);

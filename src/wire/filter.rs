@@ -89,16 +89,12 @@ impl Predicate {
             (Operator::Equal, FieldType::Bool) => {
                 Condition::Equal(parse_bool(&value).ok_or_else(coercion_error)?.into())
             }
-            (Operator::In, FieldType::Text | FieldType::StringList | FieldType::Map(_)) => {
-                Condition::Contains(value)
-            }
+            (Operator::In, FieldType::Text | FieldType::StringList | FieldType::Map(_)) => Condition::Contains(value),
             (Operator::Matches, FieldType::Text) => Condition::Matches(
                 pattern::compile(&value)
                     .map_err(|error| format!("Failed to compile regular expression {value:?}: {error}"))?,
             ),
-            (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => {
-                Condition::Empty
-            }
+            (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => Condition::Empty,
             _ => return operator_error(),
         };
         Ok(Predicate { path, fields, condition, negated })
@@ -142,9 +138,7 @@ impl Predicate {
             }
             (Condition::Equal(expected), _) => *expected == value.and_then(Value::as_i64).unwrap_or(0),
             (Condition::Contains(part), FieldType::Text) => text().contains(&**part),
-            (Condition::Contains(key), FieldType::Map(_)) => {
-                value.is_some_and(|value| value.get(key).is_some())
-            }
+            (Condition::Contains(key), FieldType::Map(_)) => value.is_some_and(|value| value.get(key).is_some()),
             (Condition::Contains(item), _) => {
                 value.and_then(Value::as_array).is_some_and(|items| items.iter().any(|value| value == item))
             }
@@ -171,8 +165,7 @@ fn type_at_path(fields: &'static Fields, path: &[String]) -> Result<&'static Fie
             }
             Some(_) => return Err(invalid(index + 1)),
         };
-        current =
-            nested_fields.iter().find(|(field_name, _)| field_name == name).map(|(_, field_type)| field_type);
+        current = nested_fields.iter().find(|(field_name, _)| field_name == name).map(|(_, field_type)| field_type);
         if current.is_none() {
             return Err(invalid(index + 1));
         }

@@ -59,8 +59,7 @@ mod tests {
     fn parts_decompress_to_one_text() {
         let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
         for size in [1_000, 70_000, text.len()] {
-            let (mut compressor, mut gzip, mut compressed) =
-                (Compressor::default(), GzipStream::default(), Vec::new());
+            let (mut compressor, mut gzip, mut compressed) = (Compressor::default(), GzipStream::default(), Vec::new());
             let part_count = text.chunks(size).count();
             for (index, part) in text.chunks(size).enumerate() {
                 gzip.put(&mut compressor, part, index + 1 == part_count, &mut compressed);
@@ -74,8 +73,7 @@ mod tests {
 
     #[test]
     fn an_empty_last_part_ends_the_stream() {
-        let (mut compressor, mut gzip, mut compressed) =
-            (Compressor::default(), GzipStream::default(), Vec::new());
+        let (mut compressor, mut gzip, mut compressed) = (Compressor::default(), GzipStream::default(), Vec::new());
         gzip.put(&mut compressor, b"hello", false, &mut compressed);
         gzip.put(&mut compressor, b"", true, &mut compressed);
         let mut decompressed = String::new();

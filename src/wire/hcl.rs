@@ -10,8 +10,7 @@ const DEPTH_MAX: u32 = 64;
 
 pub fn parse(text: &str) -> Result<Map<String, Value>, DecodeError> {
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(text)
-            .map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
+        return serde_json::from_str(text).map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
     }
     let mut parser = Parser { text, position: 0 };
     let items = parser.parse_items(DEPTH_MAX)?;
@@ -84,8 +83,7 @@ impl<'a> Parser<'a> {
                 }
             };
             let label_count = labels.len();
-            let value =
-                labels.into_iter().rev().fold(value, |value, label| Map::from_iter([(label, value)]).into());
+            let value = labels.into_iter().rev().fold(value, |value, label| Map::from_iter([(label, value)]).into());
             insert_item(&mut items, name, value, label_count);
             self.skip_whitespace()?;
             self.consume(",");
@@ -97,8 +95,7 @@ impl<'a> Parser<'a> {
         if rest.starts_with('"') {
             return self.parse_string().map(Some);
         }
-        let end =
-            rest.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.')).unwrap_or(rest.len());
+        let end = rest.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.')).unwrap_or(rest.len());
         self.position += end;
         Ok(Some(rest[..end].to_string()).filter(|name| !name.is_empty()))
     }
@@ -121,9 +118,8 @@ impl<'a> Parser<'a> {
         if self.consume("[") {
             return self.parse_list(depth - 1);
         }
-        let end = rest
-            .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.'))
-            .unwrap_or(rest.len());
+        let end =
+            rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.')).unwrap_or(rest.len());
         let word = &rest[..end];
         let value = match word {
             "true" => Some(Value::Bool(true)),

@@ -51,11 +51,7 @@ impl Decoder {
 
     /// Calls `on_header` with every name and value of a complete block. After an error the connection must close, because the dynamic
     /// table no longer matches the peer's.
-    pub fn decode(
-        &mut self,
-        mut block: &[u8],
-        mut on_header: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), DecodeError> {
+    pub fn decode(&mut self, mut block: &[u8], mut on_header: impl FnMut(&[u8], &[u8])) -> Result<(), DecodeError> {
         // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit allows any use of the static
         // table, but only a few repetitions of large dynamic entries.
         let (mut decoded_bytes, decoded_max) = (0, BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len()));
@@ -66,10 +62,8 @@ impl Decoder {
                 decoded_bytes += name.len() + value.len() + ENTRY_OVERHEAD;
                 on_header(name, value);
             } else if first & 0xe0 == 0x20 {
-                let table_limit =
-                    take_int(&mut block, 5).filter(|table_limit| *table_limit <= DEFAULT_TABLE_BYTES);
-                self.table_limit =
-                    Some(table_limit.ok_or_else(|| decode_error("the dynamic table is too large"))?);
+                let table_limit = take_int(&mut block, 5).filter(|table_limit| *table_limit <= DEFAULT_TABLE_BYTES);
+                self.table_limit = Some(table_limit.ok_or_else(|| decode_error("the dynamic table is too large"))?);
                 self.evict(0);
             } else {
                 let is_indexed = first & 0x40 != 0;
@@ -102,8 +96,7 @@ impl Decoder {
         if let Some((name, value)) = static_entry {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
-        let dynamic_entry =
-            index.checked_sub(STATIC_TABLE.len() + 1).and_then(|position| self.entries.get(position));
+        let dynamic_entry = index.checked_sub(STATIC_TABLE.len() + 1).and_then(|position| self.entries.get(position));
         dynamic_entry
             .map(|entry| entry.text.split_at(entry.name_len))
             .ok_or_else(|| decode_error("unknown table index"))
@@ -200,8 +193,8 @@ const CODE_RANGES: [CodeRange; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize] = b
 const SYMBOLS: [u8; 256] = build_huffman_tables().1;
 
 const fn build_huffman_tables() -> ([CodeRange; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize], [u8; 256]) {
-    let mut ranges = [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 };
-        (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize];
+    let mut ranges =
+        [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 }; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize];
     let (mut symbols, mut count, mut code, mut bits) = ([0; 256], 0, 0u64, CODE_BITS_MIN);
     while bits <= CODE_BITS_MAX {
         let first = code << (32 - bits);
@@ -236,10 +229,8 @@ fn huffman_decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
         // The Huffman code is canonical, so left-aligned codes increase with their length. The first range that ends above the
         // next 32 bits gives the length of the next code.
         let code = (bit_buffer >> 32) as u32;
-        let range = CODE_RANGES
-            .iter()
-            .find(|range| u64::from(code) < range.end)
-            .filter(|range| range.bits <= bit_count);
+        let range =
+            CODE_RANGES.iter().find(|range| u64::from(code) < range.end).filter(|range| range.bits <= bit_count);
         let Some(range) = range else {
             // No complete code remains. Valid padding has fewer than 8 bits, all of them ones.
             let padding = !(u64::MAX >> bit_count.min(63));
@@ -263,9 +254,7 @@ mod tests {
     fn decode_hex(decoder: &mut Decoder, hex: &str) -> Vec<String> {
         let mut headers = Vec::new();
         let text = |raw: &[u8]| String::from_utf8(raw.to_vec()).unwrap();
-        decoder
-            .decode(&from_hex(hex), |name, value| headers.push(format!("{}: {}", text(name), text(value))))
-            .unwrap();
+        decoder.decode(&from_hex(hex), |name, value| headers.push(format!("{}: {}", text(name), text(value)))).unwrap();
         headers
     }
 
@@ -278,10 +267,7 @@ mod tests {
         let second = decode_hex(&mut decoder, "8286 84be 5886 a8eb 1064 9cbf");
         assert_eq!(second[3..], [":authority: www.example.com", "cache-control: no-cache"]);
         let third = decode_hex(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
-        assert_eq!(
-            third[2..],
-            [":path: /index.html", ":authority: www.example.com", "custom-key: custom-value"]
-        );
+        assert_eq!(third[2..], [":path: /index.html", ":authority: www.example.com", "custom-key: custom-value"]);
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (3, 164));
     }
 
@@ -307,10 +293,8 @@ mod tests {
             bits.extend((0..count).rev().map(|n| code >> n & 1 == 1));
         }
         bits.resize(bits.len().next_multiple_of(8), true);
-        let encoded: Vec<u8> = bits
-            .chunks(8)
-            .map(|octet| octet.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit)))
-            .collect();
+        let encoded: Vec<u8> =
+            bits.chunks(8).map(|octet| octet.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit))).collect();
         let mut out = Vec::new();
         assert_eq!((huffman_decode(&encoded, &mut out), out), (Some(()), all_bytes));
         for input in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
@@ -335,10 +319,7 @@ mod tests {
         decoder.decode(&[0x20], |_, _| {}).unwrap();
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (0, 0));
         assert!(decoder.decode(&[0x80 | 62], |_, _| {}).is_err());
-        assert!(
-            decoder.decode(&[0x3f, 0xff, 0xff, 0x7f], |_, _| {}).is_err(),
-            "a larger table than it was given"
-        );
+        assert!(decoder.decode(&[0x3f, 0xff, 0xff, 0x7f], |_, _| {}).is_err(), "a larger table than it was given");
     }
 
     #[test]
@@ -348,9 +329,7 @@ mod tests {
         put_header(&mut block, (0, b"grpc-message"), &[b'm'; 300]);
         put_header(&mut block, (8, b""), b"503");
         let mut headers = Vec::new();
-        Decoder::default()
-            .decode(&block, |name, value| headers.push((name.to_vec(), value.to_vec())))
-            .unwrap();
+        Decoder::default().decode(&block, |name, value| headers.push((name.to_vec(), value.to_vec()))).unwrap();
         assert_eq!(headers[0], (b":status".to_vec(), b"200".to_vec()));
         assert_eq!(headers[1], (b"content-type".to_vec(), b"application/grpc".to_vec()));
         assert_eq!(headers[2], (b"grpc-message".to_vec(), vec![b'm'; 300]));

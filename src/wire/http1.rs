@@ -89,8 +89,7 @@ impl<'a, 'h> Headers<'a, 'h> {
     /// Appends the end-to-end headers, which a proxy forwards. Skips hop-by-hop headers, framing headers and the names in
     /// `omitted`.
     pub fn put_end_to_end(self, out: &mut Vec<u8>, omitted: &[&str]) {
-        let hop_by_hop =
-            ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
+        let hop_by_hop = ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
         for header in self.0 {
             if !hop_by_hop.iter().chain(omitted).any(|name| name.eq_ignore_ascii_case(header.name)) {
                 put_header(out, header.name, header.value);
@@ -124,9 +123,7 @@ pub fn accepts_gzip(headers: Headers<'_, '_>) -> bool {
         let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let is_gzip = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(b"gzip"));
         is_gzip
-            && !parts.any(|part| {
-                part.strip_prefix(b"q=").is_some_and(|q| q.iter().all(|byte| b"0.".contains(byte)))
-            })
+            && !parts.any(|part| part.strip_prefix(b"q=").is_some_and(|q| q.iter().all(|byte| b"0.".contains(byte))))
     })
 }
 
@@ -162,9 +159,8 @@ fn read_head<'a, 'h>(
     let (method, target) = (request.method.unwrap_or_default(), request.path.unwrap_or_default());
     let (headers, is_http10) = (Headers(request.headers), request.version == Some(0));
     let should_close = headers.should_close(is_http10);
-    let body_framing = headers
-        .body_framing()
-        .ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
+    let body_framing =
+        headers.body_framing().ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
     Ok(RequestHead { length, method, target, headers, should_close, is_http10, body_framing })
 }
 
@@ -230,14 +226,7 @@ impl RequestReader {
         };
         self.continue_sent = false;
         *input = &bytes[end..];
-        ParseResult::Complete(Request {
-            method,
-            target,
-            headers,
-            body: body_framing,
-            should_close,
-            is_http10,
-        })
+        ParseResult::Complete(Request { method, target, headers, body: body_framing, should_close, is_http10 })
     }
 
     fn read_chunks<'a, 'h>(
@@ -259,8 +248,8 @@ impl RequestReader {
                 Ok(Chunk::Bytes(part)) => {
                     chunked_body.body.extend_from_slice(part);
                     let consumed = bytes.len() - rest.len() - chunked_body.parsed_bytes;
-                    chunked_body.excess_overhead = (chunked_body.excess_overhead + consumed)
-                        .saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
+                    chunked_body.excess_overhead =
+                        (chunked_body.excess_overhead + consumed).saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
                     if chunked_body.excess_overhead > EXCESS_OVERHEAD_MAX {
                         return Err(ParseResult::Invalid(400, "the chunked body has too much overhead"));
                     }
@@ -416,11 +405,7 @@ mod tests {
             PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
             let (parsed_requests, out) = take(stream, step);
-            assert_eq!(
-                parsed_requests,
-                ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "],
-                "cut by {step}"
-            );
+            assert_eq!(parsed_requests, ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "], "cut by {step}");
             assert!(out.is_empty());
         }
     }
@@ -452,10 +437,7 @@ mod tests {
         }
         let many_headers = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101));
         let long_header = format!("GET / HTTP/1.1\r\na: {}", "b".repeat(HEAD_MAX));
-        assert_eq!(
-            [many_headers, long_header].map(|stream| take(stream.as_bytes(), 1000).0),
-            [["431"], ["431"]]
-        );
+        assert_eq!([many_headers, long_header].map(|stream| take(stream.as_bytes(), 1000).0), [["431"], ["431"]]);
     }
 
     /// Regression: chunk extensions stay in the input, so a body of 1 MB could occupy 100 MB.

@@ -49,9 +49,7 @@ const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIEN
 
 /// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which one wins.
 pub fn parse_values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
-    serde_json::Deserializer::from_slice(text)
-        .into_iter::<StrictValue>()
-        .map(|value| value.map(|value| value.0))
+    serde_json::Deserializer::from_slice(text).into_iter::<StrictValue>().map(|value| value.map(|value| value.0))
 }
 
 struct StrictValue(Value);
@@ -269,8 +267,7 @@ pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
 fn write_object(schema: &Message, message: &[u8], out: &mut String) {
     out.push('{');
     for field in schema.0 {
-        let mut values =
-            fields(message).filter(|(number, _)| *number == u64::from(field.number)).map(|entry| entry.1);
+        let mut values = fields(message).filter(|(number, _)| *number == u64::from(field.number)).map(|entry| entry.1);
         let Some(first) = values.next() else { continue };
         out.extend([if out.ends_with('{') { "\"" } else { ",\"" }, field.name, "\":"]);
         if !field.repeated {
@@ -304,11 +301,9 @@ fn write_value(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
         Kind::Unsigned => write!(out, "\"{number}\""),
         Kind::Bool => write!(out, "{}", number != 0),
         Kind::Text => write!(out, "{}", Value::from(String::from_utf8_lossy(value.bytes()))),
-        Kind::Bytes => write!(
-            out,
-            "\"{}\"",
-            Base64Display::new(value.bytes(), &base64::engine::general_purpose::STANDARD)
-        ),
+        Kind::Bytes => {
+            write!(out, "\"{}\"", Base64Display::new(value.bytes(), &base64::engine::general_purpose::STANDARD))
+        }
         Kind::Enum(names) => match names.get(number as usize) {
             Some(name) => write!(out, "\"{name}\""),
             None => write!(out, "{}", number as i64),
@@ -429,10 +424,7 @@ mod tests {
         for length in [0, 1, 767, 768, 769, 5000] {
             let (bytes, mut out) = (Vec::from_iter((0..length).map(|n| n as u8)), Vec::new());
             put_base64(&mut out, &bytes);
-            assert_eq!(
-                out,
-                format!("{:?}", base64::engine::general_purpose::STANDARD.encode(bytes)).as_bytes()
-            );
+            assert_eq!(out, format!("{:?}", base64::engine::general_purpose::STANDARD.encode(bytes)).as_bytes());
         }
     }
 }

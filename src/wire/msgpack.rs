@@ -57,12 +57,10 @@ impl<'a> Value<'a> {
         if depth > DEPTH_MAX {
             return Err(ParseError::Invalid("MessagePack values are nested too deeply"));
         }
-        *values_left = values_left
-            .checked_sub(1)
-            .ok_or(ParseError::Invalid("a MessagePack value has too many elements"))?;
+        *values_left =
+            values_left.checked_sub(1).ok_or(ParseError::Invalid("a MessagePack value has too many elements"))?;
         let tag = take_bytes(rest, 1)?[0];
-        let signed =
-            |number: u64, length: u32| Value::Int(((number << (64 - length)) as i64) >> (64 - length));
+        let signed = |number: u64, length: u32| Value::Int(((number << (64 - length)) as i64) >> (64 - length));
         Ok(match tag {
             0..=0x7f => Value::Int(tag.into()),
             0x80..=0x8f => Value::read_map(rest, usize::from(tag & 15), depth, values_left)?,
@@ -113,9 +111,7 @@ impl<'a> Value<'a> {
         depth: usize,
         values_left: &mut usize,
     ) -> Result<Value<'a>, ParseError> {
-        Ok(Value::List(
-            (0..length).map(|_| Value::read(rest, depth + 1, values_left)).collect::<Result<_, _>>()?,
-        ))
+        Ok(Value::List((0..length).map(|_| Value::read(rest, depth + 1, values_left)).collect::<Result<_, _>>()?))
     }
 
     fn read_map(
@@ -159,9 +155,8 @@ impl<'a> Value<'a> {
             Value::Raw(bytes) => String::from_utf8_lossy(bytes).into(),
             Value::List(items) => items.iter().map(Value::to_json).collect(),
             Value::Map(items) => {
-                let field = |(name, value): &(&[u8], Value<'_>)| {
-                    (String::from_utf8_lossy(name).into_owned(), value.to_json())
-                };
+                let field =
+                    |(name, value): &(&[u8], Value<'_>)| (String::from_utf8_lossy(name).into_owned(), value.to_json());
                 items.iter().map(field).collect::<Map<_, _>>().into()
             }
         }
@@ -256,17 +251,13 @@ mod tests {
 
     #[test]
     fn all_formats_are_read_and_hostile_input_is_bounded() {
-        let read =
-            |bytes: &[u8]| Value::take(&mut &bytes[..]).map(|parsed| parsed.map(|value| value.to_json()));
+        let read = |bytes: &[u8]| Value::take(&mut &bytes[..]).map(|parsed| parsed.map(|value| value.to_json()));
         assert_eq!(read(&[0xd0, 0xff]).unwrap(), Some(json!(-1)));
         assert_eq!(read(&[0xd9, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xc4, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xde, 0, 1, 0xa1, b'a', 0xe0]).unwrap(), Some(json!({"a": -32})));
         assert!(read(&[0x91; 1000]).is_err(), "it lies too deep");
-        assert!(
-            read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(),
-            "a claimed length allocates nothing"
-        );
+        assert!(read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(), "a claimed length allocates nothing");
         let huge_list = [&[0xdd, 0, 0xff, 0, 0][..], &vec![0; 3 << 20]].concat();
         assert!(read(&huge_list).is_err(), "each byte would take thirty");
         assert!(read(&[0xc1]).is_err() && read(&[0x81, 1, 1]).is_err());

@@ -125,8 +125,7 @@ mod tests {
         for n in 0..2 * CACHE_CAPACITY {
             compile(&format!("x{n}")).unwrap();
         }
-        PATTERNS
-            .with_borrow(|cache| assert!(cache.current.len() + cache.previous.len() <= 2 * CACHE_CAPACITY));
+        PATTERNS.with_borrow(|cache| assert!(cache.current.len() + cache.previous.len() <= 2 * CACHE_CAPACITY));
     }
 
     #[test]

@@ -204,8 +204,7 @@ mod tests {
             let mut reader = fields(&out);
             let decoded: Vec<_> = reader.by_ref().collect();
             assert!(reader.is_valid());
-            let expected =
-                [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&inner)), (5, Value::Bytes(b"end"))];
+            let expected = [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&inner)), (5, Value::Bytes(b"end"))];
             assert!(decoded == expected);
         }
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {

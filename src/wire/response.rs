@@ -71,8 +71,7 @@ impl<'a, const N: usize> Response<'a, N> {
             let text @ [_, ..] = self.header("content-length") else { return Ok(BodyStatus::UntilClose) };
             let length = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
             let length = length.filter(|&length| length <= max);
-            let length =
-                length.ok_or_else(|| DecodeError("Content-Length is invalid or too large".into()))?;
+            let length = length.ok_or_else(|| DecodeError("Content-Length is invalid or too large".into()))?;
             let Some((body, tail)) = rest.split_at_checked(length) else { return Ok(BodyStatus::Partial) };
             (self.body, rest) = (Cow::Borrowed(body), tail);
         }
@@ -136,8 +135,7 @@ mod tests {
         while let Some(response) = take_response(&mut input, 100).unwrap() {
             responses.push((response.status, response.body.to_vec(), response.should_close()));
         }
-        let expected =
-            [(200, b"true".to_vec(), false), (404, b"abcde".to_vec(), false), (500, Vec::new(), true)];
+        let expected = [(200, b"true".to_vec(), false), (404, b"abcde".to_vec(), false), (500, Vec::new(), true)];
         assert_eq!(responses, expected);
         for end in 0..stream.len() {
             let mut input = &stream[..end];
@@ -147,9 +145,7 @@ mod tests {
 
     #[test]
     fn a_closed_connection_ends_the_body() {
-        for rest in
-            ["\r\nabc", "Content-Length: 9\r\n\r\nabc", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r"]
-        {
+        for rest in ["\r\nabc", "Content-Length: 9\r\n\r\nabc", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r"] {
             let text = format!("HTTP/1.0 200 OK\r\n{rest}");
             assert_eq!(&*read_to_close(text.as_bytes()).unwrap().body, b"abc", "{rest}");
         }

@@ -14,8 +14,8 @@ use quorate_base::planted::{self, Bug};
 use super::DecodeError;
 use super::hpack::Decoder;
 use super::http2::{
-    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, frame_header, parse_frame, put_frame_header,
-    put_goaway, put_reset, put_settings, put_window_update, setting,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, frame_header, parse_frame, put_frame_header, put_goaway,
+    put_reset, put_settings, put_window_update, setting,
 };
 
 /// The receive windows of a stream and of the connection.
@@ -201,9 +201,8 @@ impl<C> Server<C> {
         }
         loop {
             let Some(frame) = parse_frame(input)? else {
-                let length = input
-                    .first_chunk::<3>()
-                    .map_or(0, |bytes| u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]));
+                let length =
+                    input.first_chunk::<3>().map_or(0, |bytes| u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]));
                 return Ok(Event::Incomplete(frame::HEADER_BYTES + length as usize));
             };
             *input = &input[frame::HEADER_BYTES + frame.body.len()..];
@@ -234,17 +233,15 @@ impl<C> Server<C> {
                 self.header_block = Some(HeaderBlock { stream, end_stream, bytes: bytes.to_vec() });
             }
             frame::CONTINUATION => {
+                let header_block = self.header_block.as_mut().filter(|header_block| header_block.stream == stream);
                 let header_block =
-                    self.header_block.as_mut().filter(|header_block| header_block.stream == stream);
-                let header_block = header_block
-                    .ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "unexpected CONTINUATION"))?;
+                    header_block.ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "unexpected CONTINUATION"))?;
                 if header_block.bytes.len() + body.len() > HEADER_BLOCK_MAX {
                     return Err(connection_error(error::ENHANCE_YOUR_CALM, "the headers are too large"));
                 }
                 header_block.bytes.extend_from_slice(body);
                 if flags & frame::END_HEADERS != 0 {
-                    let HeaderBlock { stream, end_stream, bytes } =
-                        self.header_block.take().expect("just looked");
+                    let HeaderBlock { stream, end_stream, bytes } = self.header_block.take().expect("just looked");
                     return self.on_headers(stream, end_stream, &bytes, out);
                 }
             }
@@ -298,10 +295,8 @@ impl<C> Server<C> {
     ) -> Result<Option<Event<'a, H>>, ConnectionError> {
         let mut headers = H::default();
         let result = self.decoder.decode(header_block, |name, value| headers.on_header(name, value));
-        result.map_err(|DecodeError(reason)| ConnectionError {
-            code: error::COMPRESSION_ERROR,
-            reason: reason.into(),
-        })?;
+        result
+            .map_err(|DecodeError(reason)| ConnectionError { code: error::COMPRESSION_ERROR, reason: reason.into() })?;
         if stream > self.last_stream_id {
             self.last_stream_id = stream;
             if self.streams.len() - self.closed_count >= self.streams_max {
@@ -317,11 +312,7 @@ impl<C> Server<C> {
         }))
     }
 
-    fn on_data<'a, H>(
-        &mut self,
-        frame: Frame<'a>,
-        out: &mut Vec<u8>,
-    ) -> Result<Option<Event<'a, H>>, ConnectionError> {
+    fn on_data<'a, H>(&mut self, frame: Frame<'a>, out: &mut Vec<u8>) -> Result<Option<Event<'a, H>>, ConnectionError> {
         let length = frame.body.len() as i64;
         self.receive_window -= length;
         if self.receive_window < 0 {
@@ -337,8 +328,7 @@ impl<C> Server<C> {
             (_, body) => {
                 let pad = body.first().map_or(0, |pad| usize::from(*pad));
                 let end = body.len().checked_sub(pad).filter(|end| *end > 0);
-                &body[1..end
-                    .ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?]
+                &body[1..end.ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?]
             }
         };
         let Some(index) = self.stream_index(stream) else { return Ok(None) }; // The data was in flight when the stream closed.
@@ -375,20 +365,15 @@ impl<C> Server<C> {
     /// that out.
     fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
         if planted::is(Bug::WindowPerStream) {
-            self.window_delta_max =
-                self.streams.iter().fold(0, |limit, stream| limit.max(stream.window_delta));
+            self.window_delta_max = self.streams.iter().fold(0, |limit, stream| limit.max(stream.window_delta));
         }
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
             self.stream_scans += 1;
             if self.stream_scans > STREAM_SCANS_MAX {
-                return Err(connection_error(
-                    error::ENHANCE_YOUR_CALM,
-                    "too many changes of the initial window size",
-                ));
+                return Err(connection_error(error::ENHANCE_YOUR_CALM, "too many changes of the initial window size"));
             }
-            self.window_delta_max =
-                self.streams.iter().map(|stream| stream.window_delta).max().unwrap_or(0).max(0);
+            self.window_delta_max = self.streams.iter().map(|stream| stream.window_delta).max().unwrap_or(0).max(0);
         }
         if value + self.window_delta_max > limit {
             return Err(WINDOW_OVERFLOW);
@@ -491,13 +476,7 @@ impl<C> Server<C> {
     }
 
     /// Sends the data that `write` appends on an open stream. Data beyond the send windows or beyond `capacity` bytes is buffered.
-    pub fn send(
-        &mut self,
-        stream: u32,
-        capacity: usize,
-        out: &mut Vec<u8>,
-        write: impl FnOnce(&mut Vec<u8>),
-    ) {
+    pub fn send(&mut self, stream: u32, capacity: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let Some(index) = self.stream_index(stream) else { return };
         let state = &mut self.streams[index];
         self.meter.invalidate(state);
@@ -511,8 +490,7 @@ impl<C> Server<C> {
         put_frame_header(out, 0, frame::DATA, 0, stream);
         write(out);
         let length = out.len() - start - frame::HEADER_BYTES;
-        let available =
-            (self.send_window.min(self.stream_window + state.window_delta).max(0) as usize).min(capacity);
+        let available = (self.send_window.min(self.stream_window + state.window_delta).max(0) as usize).min(capacity);
         if length <= available {
             split_data_frame(out, start, self.frame_max, stream);
             (self.send_window, state.window_delta) =

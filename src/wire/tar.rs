@@ -53,8 +53,8 @@ pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, 
     // The checksum is computed as if its own field held eight spaces.
     let byte_sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     let field_sum: u32 = header[148..156].iter().map(|byte| u32::from(*byte)).sum();
-    let is_valid = u32::from_str_radix(&text(&header[148..156]), 8)
-        .is_ok_and(|stored| stored == byte_sum - field_sum + 8 * 32);
+    let is_valid =
+        u32::from_str_radix(&text(&header[148..156]), 8).is_ok_and(|stored| stored == byte_sum - field_sum + 8 * 32);
     if is_valid { Ok(Some((text(&header[..100]), size))) } else { Err(invalid_header()) }
 }
 

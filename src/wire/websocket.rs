@@ -187,8 +187,7 @@ mod tests {
     #[test]
     fn a_message_comes_in_frames_of_any_length_with_pings_between() {
         let payload = vec![b'x'; 66_000];
-        let parts =
-            [frame(1, b"a "), frame(0x89, b"hi"), frame(0, &payload[..300]), frame(0x80, &payload[300..])];
+        let parts = [frame(1, b"a "), frame(0x89, b"hi"), frame(0, &payload[..300]), frame(0x80, &payload[300..])];
         let stream = parts.concat();
         let (mut reader, mut out) = (MessageReader::default(), Vec::new());
         let mut input = &stream[..];
@@ -198,10 +197,7 @@ mod tests {
         for end in 0..stream.len().min(400) {
             let (mut reader, mut rest) = (MessageReader::default(), &stream[..end]);
             let result = reader.next_message(&mut rest, &mut Vec::new(), MESSAGE_MAX).unwrap();
-            assert!(
-                matches!(result, ReadResult::Incomplete(needed) if needed > rest.len()),
-                "{end}: {result:?}"
-            );
+            assert!(matches!(result, ReadResult::Incomplete(needed) if needed > rest.len()), "{end}: {result:?}");
         }
     }
 

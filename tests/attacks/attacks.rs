@@ -54,12 +54,7 @@ impl Attack {
 }
 
 /// Encodes a gRPC connection with `count` calls. `write_body` writes the frames that follow each call's headers.
-fn streams(
-    token: &[u8],
-    path: &str,
-    count: usize,
-    write_body: impl Fn(&mut GrpcClient, &mut Vec<u8>, u32),
-) -> Vec<u8> {
+fn streams(token: &[u8], path: &str, count: usize, write_body: impl Fn(&mut GrpcClient, &mut Vec<u8>, u32)) -> Vec<u8> {
     let (mut grpc, mut header) = (GrpcClient::default(), Vec::new());
     grpc.token = token.to_vec();
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
@@ -120,11 +115,7 @@ fn etcd_attacks(token: &[u8]) -> AttackSpecs {
     put_number(&mut sorted_range, 6, 3); // Sort by the revision of the last change.
     vec![
         ("huge login", 5, compressed_calls(b"", LOGIN, 1, &encode_pair(&huge_value, b""))),
-        (
-            "long role name",
-            5,
-            calls(token, "/etcdserverpb.Auth/RoleAdd", 1, &encode_pair(&huge_value[..33_000], b"")),
-        ),
+        ("long role name", 5, calls(token, "/etcdserverpb.Auth/RoleAdd", 1, &encode_pair(&huge_value[..33_000], b""))),
         ("unfinished messages", 1, unfinished),
         ("gzip", 1, compressed_calls(b"", PUT, 400, &encode_pair(b"k", &huge_value))),
         ("new users", 1, calls(b"", USER_ADD, 1000, &encode_pair(b"user", b"password"))),
@@ -135,8 +126,7 @@ fn etcd_attacks(token: &[u8]) -> AttackSpecs {
 }
 
 fn consul_attacks() -> AttackSpecs {
-    let node =
-        json!({"Node": "n".repeat(4000), "Address": "127.0.0.1", "Checks": vec![json!({"Name": "c"}); 600]});
+    let node = json!({"Node": "n".repeat(4000), "Address": "127.0.0.1", "Checks": vec![json!({"Name": "c"}); 600]});
     let query = json!({"Name": "q".repeat(33_000), "Service": {"Service": "web"}});
     let tree_txn = |prefix: &str, last_verb: &str| {
         let mut ops = vec![json!({"KV": {"Verb": "get-tree", "Key": prefix}}); 127];
@@ -160,8 +150,7 @@ fn consul_attacks() -> AttackSpecs {
 
 fn zookeeper_attacks() -> AttackSpecs {
     let int_max = i32::MAX.to_be_bytes();
-    let removal =
-        multi([(op::REMOVE_RECURSIVE, record("/many", &int_max)), (op::CHECK, record("/none", &int_max))]);
+    let removal = multi([(op::REMOVE_RECURSIVE, record("/many", &int_max)), (op::CHECK, record("/none", &int_max))]);
     let watch = |n| zk_request(op::EXISTS, &record(&format!("/{n:04000}"), &[1]));
     vec![
         ("failing removal", 2, zk_request(op::MULTI, &removal)),

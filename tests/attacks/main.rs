@@ -134,8 +134,7 @@ fn highest_metrics(admin: SocketAddr, deadline: Instant) -> BTreeMap<String, u64
 
 fn fill_consul(addr: SocketAddr, keys: usize) {
     let send = |request: &str, body: String| {
-        poll_until(Duration::from_secs(30), || consul_call(addr, request, &body).then_some(()))
-            .expect(request);
+        poll_until(Duration::from_secs(30), || consul_call(addr, request, &body).then_some(())).expect(request);
     };
     send("PUT /v1/kv/key", String::new());
     assert!(get(addr, "/v1/kv/key").starts_with("HTTP/1.1 403"), "ACLs are on");

@@ -24,23 +24,16 @@ fn a_reload_reads_the_configuration_directory_again() {
     });
     std::fs::write(file("agent"), agent.to_string()).unwrap();
     define("web", 80);
-    let node =
-        Node(Command::new(QUORATE).args(["consul", "agent", "-config-dir"]).arg(dir.path()).spawn().unwrap());
+    let node = Node(Command::new(QUORATE).args(["consul", "agent", "-config-dir"]).arg(dir.path()).spawn().unwrap());
     let await_services = |filter: &str, expected: &str| {
         let path = format!("/v1/catalog/services?token=secret&filter={filter}");
-        wait_for(expected, || {
-            request_via_socket(&socket, "GET", &path).filter(|response| response.contains(expected))
-        });
+        wait_for(expected, || request_via_socket(&socket, "GET", &path).filter(|response| response.contains(expected)));
     };
     await_services("", r#"{"consul":[],"web":[]}"#);
 
     define("db", 5432);
     assert!(request_via_socket(&socket, "PUT", "/v1/agent/reload").unwrap().starts_with("HTTP/1.1 403"));
-    assert!(
-        request_via_socket(&socket, "PUT", "/v1/agent/reload?token=secret")
-            .unwrap()
-            .starts_with("HTTP/1.1 200")
-    );
+    assert!(request_via_socket(&socket, "PUT", "/v1/agent/reload?token=secret").unwrap().starts_with("HTTP/1.1 200"));
     await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
     await_services("ServicePort==80", r#"{"web":[]}"#);
 

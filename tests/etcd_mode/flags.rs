@@ -53,17 +53,12 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
     let (data, staging_dir) = (dir.join("b"), dir.join("b/forced-in"));
     std::fs::create_dir(&staging_dir).unwrap();
     let files = std::fs::read_dir(&data).unwrap().map(Result::unwrap);
-    for file in
-        files.filter(|file| file.file_name().to_string_lossy().starts_with("segment")).collect::<Vec<_>>()
-    {
+    for file in files.filter(|file| file.file_name().to_string_lossy().starts_with("segment")).collect::<Vec<_>>() {
         std::fs::rename(file.path(), staging_dir.join(file.file_name())).unwrap();
     }
     let _b = start(&forced_flags);
     let resumed = wait_for("a read", || get(addr));
-    assert_eq!(
-        (&resumed["kvs"], &resumed["header"]["cluster_id"]),
-        (&last["kvs"], &last["header"]["cluster_id"])
-    );
+    assert_eq!((&resumed["kvs"], &resumed["header"]["cluster_id"]), (&last["kvs"], &last["header"]["cluster_id"]));
 }
 
 #[test]
@@ -71,9 +66,7 @@ fn a_unix_socket_serves_also_after_a_kill() {
     let (dir, peer_addr) = (tempfile::tempdir().unwrap(), free_port()); // The path of a socket must be short.
     let (tmp, socket) = (temp_dir(), dir.path().join("socket"));
     let mut flags = member_flags(tmp.path(), "a", &[("a", peer_addr, peer_addr)], &[]);
-    flags.extend(
-        ["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}", socket.display())),
-    );
+    flags.extend(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}", socket.display())));
     for _ in 0..2 {
         let _node = start(&flags);
         wait_for("health", || {
@@ -141,9 +134,8 @@ fn self_signed_certificates_are_accepted_where_they_are_trusted() {
         ),
     ]);
     let _node = start(&flags);
-    let as_client = |identity: &Authority| {
-        tls::client_config(&trusted.ca, Some((&identity.ca, &key_of(identity)))).unwrap()
-    };
+    let as_client =
+        |identity: &Authority| tls::client_config(&trusted.ca, Some((&identity.ca, &key_of(identity)))).unwrap();
     wait_for("a write", || put(secure, Some(&as_client(&trusted))));
     assert_eq!(put(secure, Some(&as_client(&untrusted))), None);
     assert_eq!(enable_auth(plain, None)().split('.').count(), 3);
@@ -166,7 +158,5 @@ fn gateway_skips_dead_members() {
         wait_for("the proxy", || TcpStream::connect(proxy).ok());
         assert!((0..4).all(|_| put(proxy, None).is_some()));
     }
-    assert!(
-        expect_failure(&["grpc-proxy", "start", "--namespace=a"].map(String::from)).contains("--namespace")
-    );
+    assert!(expect_failure(&["grpc-proxy", "start", "--namespace=a"].map(String::from)).contains("--namespace"));
 }

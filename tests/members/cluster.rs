@@ -87,9 +87,7 @@ impl TestCluster {
         );
         let mut command = Command::new(QUORATE);
         command.current_dir(&self.dir).args(args).args(flags.split(' '));
-        command.args(
-            self.cluster_id.iter().flat_map(|cluster_id| ["--cluster", cluster_id, "--members", &members]),
-        );
+        command.args(self.cluster_id.iter().flat_map(|cluster_id| ["--cluster", cluster_id, "--members", &members]));
         command
     }
 
@@ -98,8 +96,7 @@ impl TestCluster {
         ALL_NODES.into_iter().for_each(|id| assert_success(&mut self.command(id, args)));
         // Members with different first snapshots never become ready, so these files are compared before the start.
         if args != ["format"] {
-            let files =
-                ALL_NODES.into_iter().flat_map(|id| fs::read_dir(self.data_dir(id)).unwrap().flatten());
+            let files = ALL_NODES.into_iter().flat_map(|id| fs::read_dir(self.data_dir(id)).unwrap().flatten());
             let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));
             let snapshots: Vec<_> = files.map(|file| (file.path(), trailer(&file.path()).unwrap())).collect();
             assert_equal_digests(&snapshots, &self.name);
@@ -136,10 +133,7 @@ impl TestCluster {
 
     pub fn change_members(&mut self, args: &[&str]) {
         let mut command = Command::new(QUORATE);
-        command
-            .arg("member")
-            .args(args)
-            .args(["--admin", &ALL_NODES.map(|id| self.admin(id).to_string()).join(",")]);
+        command.arg("member").args(args).args(["--admin", &ALL_NODES.map(|id| self.admin(id).to_string()).join(",")]);
         self.retry(&format!("member {args:?}"), || command.output().unwrap().status.success().then_some(()));
     }
 
@@ -152,8 +146,7 @@ impl TestCluster {
     fn retry<T>(&mut self, description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         let result = poll_until(TIMEOUT, || {
             for id in ALL_NODES {
-                if let Some(status) =
-                    self.members[id - 1].process.as_mut().and_then(|child| child.try_wait().unwrap())
+                if let Some(status) = self.members[id - 1].process.as_mut().and_then(|child| child.try_wait().unwrap())
                 {
                     let log = fs::read_to_string(self.data_dir(id).with_extension("log")).unwrap();
                     let lines: Vec<&str> = log.lines().collect();
@@ -174,16 +167,12 @@ impl TestCluster {
     /// Sends a request to a Consul port until it succeeds. Returns the body of the response.
     pub fn consul(&mut self, id: usize, request: &str, body: &[u8]) -> Vec<u8> {
         let (address, length) = (self.members[id - 1].consul, body.len());
-        let head = format!(
-            "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n"
-        );
+        let head =
+            format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
         self.retry(request, || {
             let (mut stream, mut bytes) = (TcpStream::connect(address).ok()?, Vec::new());
             stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-            stream
-                .write_all(&[head.as_bytes(), body].concat())
-                .and_then(|()| stream.read_to_end(&mut bytes))
-                .ok()?;
+            stream.write_all(&[head.as_bytes(), body].concat()).and_then(|()| stream.read_to_end(&mut bytes)).ok()?;
             let response = take_response(&mut &bytes[..], 1 << 24).ok()??;
             (response.status == 200).then(|| response.body.into_owned())
         })
@@ -194,11 +183,7 @@ impl TestCluster {
         let name = format!("n{}", self.rng.next_u64());
         let service = json!({ "Node": name, "Address": "192.0.2.1", "Service": { "Service": "web" } });
         self.consul(id, "PUT /v1/catalog/register", service.to_string().as_bytes());
-        self.consul(
-            id,
-            "PUT /v1/session/create",
-            json!({ "Node": name, "NodeChecks": [] }).to_string().as_bytes(),
-        );
+        self.consul(id, "PUT /v1/session/create", json!({ "Node": name, "NodeChecks": [] }).to_string().as_bytes());
         self.consul(id, &format!("PUT /v1/kv/{name}"), b"value");
         let Member { zk, native, .. } = self.members[id - 1];
         let mut rng = self.rng.fork();
@@ -208,10 +193,7 @@ impl TestCluster {
 
     /// Asserts that all members have the same state. Returns the path of node 1's snapshot.
     pub fn compare_states(&self, step: &str) -> PathBuf {
-        assert_equal_states(
-            &ALL_NODES.map(|id| (self.admin(id), self.data_dir(id))),
-            &format!("{}, {step}", self.name),
-        )
+        assert_equal_states(&ALL_NODES.map(|id| (self.admin(id), self.data_dir(id))), &format!("{}, {step}", self.name))
     }
 }
 

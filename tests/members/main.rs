@@ -47,20 +47,15 @@ fn check_fetch(cluster: &mut TestCluster) {
 fn import(system: &str) -> TestCluster {
     let mut cluster = TestCluster::new(&format!("import {system}"));
     match system {
-        "consul" => {
-            cluster.bootstrap(&["import", system, path_str(&source_path(CONSUL_SNAPSHOT)), "--sessions"])
-        }
+        "consul" => cluster.bootstrap(&["import", system, path_str(&source_path(CONSUL_SNAPSHOT)), "--sessions"]),
         "etcd" => {
-            let mut database =
-                GzDecoder::new(File::open(source_path("src/bolt/captured/fresh.db.gz")).unwrap());
+            let mut database = GzDecoder::new(File::open(source_path("src/bolt/captured/fresh.db.gz")).unwrap());
             std::io::copy(&mut database, &mut File::create(cluster.file("etcd.db")).unwrap()).unwrap();
             cluster.bootstrap(&["import", system, "etcd.db"]);
         }
-        "zookeeper" => cluster.bootstrap(&[
-            "import",
-            system,
-            path_str(&source_path("src/tools/import/zookeeper/captured")),
-        ]),
+        "zookeeper" => {
+            cluster.bootstrap(&["import", system, path_str(&source_path("src/tools/import/zookeeper/captured"))])
+        }
         _ => panic!("`quorate import {system}` has no sample data: add some to this function"),
     }
     cluster
@@ -97,19 +92,9 @@ fn a_replayed_log_gives_the_state_that_the_members_had() {
     for id in ALL_NODES {
         let replayed = new.data_dir(id).with_extension("snapshot");
         let mut replay = Command::new(QUORATE);
-        replay.args([
-            "snapshot",
-            "replay",
-            path_str(&old.file("earlier")),
-            "--log",
-            path_str(&old.data_dir(id)),
-        ]);
+        replay.args(["snapshot", "replay", path_str(&old.file("earlier")), "--log", path_str(&old.data_dir(id))]);
         assert_success(replay.args(["--until", &expected.index.to_string(), "--to", path_str(&replayed)]));
-        assert_eq!(
-            support::digests::trailer(&replayed).unwrap().data_hash,
-            expected.data_hash,
-            "the log of node {id}"
-        );
+        assert_eq!(support::digests::trailer(&replayed).unwrap().data_hash, expected.data_hash, "the log of node {id}");
         assert_success(&mut new.command(id, &["snapshot", "restore", path_str(&replayed)]));
     }
     new.start(&ALL_NODES);
@@ -137,12 +122,7 @@ fn members_that_join_a_directory_of_an_earlier_release_get_its_state() {
         let version = line.split(' ').next().unwrap();
         let mut cluster = TestCluster::new(&format!("a directory of {version}"));
         let archive = source_path(&format!("tests/old/{version}.tar.gz"));
-        assert_success(Command::new("tar").args([
-            "-xzf",
-            path_str(&archive),
-            "-C",
-            path_str(&cluster.file(".")),
-        ]));
+        assert_success(Command::new("tar").args(["-xzf", path_str(&archive), "-C", path_str(&cluster.file("."))]));
         fs::rename(cluster.file("data"), cluster.data_dir(1)).unwrap();
         cluster.cluster_id = None;
         cluster.start(&[1]);

@@ -10,8 +10,7 @@ use super::*;
 /// The backup files in `folder`, oldest first.
 fn backups(folder: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|file| file.path());
-    let mut files: Vec<_> =
-        files.filter(|file| file.extension().is_some_and(|end| end == "snapshot")).collect();
+    let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|end| end == "snapshot")).collect();
     files.sort();
     files
 }
@@ -30,8 +29,7 @@ fn backups_fail_over_to_another_member() {
 
     cluster.set_step("waiting for the first backups");
     let first = poll_until(TIMEOUT, || backups(&folder).first().cloned()).expect("a backup");
-    let newer_than =
-        |previous: &PathBuf| poll_until(TIMEOUT, || backups(&folder).pop().filter(|last| last > previous));
+    let newer_than = |previous: &PathBuf| poll_until(TIMEOUT, || backups(&folder).pop().filter(|last| last > previous));
     let before = newer_than(&first).expect("a second one");
     cluster.set_step(format!("killing node {contact}, which is asked"));
     cluster.kill(&[contact]);
@@ -44,8 +42,7 @@ fn backups_fail_over_to_another_member() {
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
     let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin.to_string();
-    let output =
-        retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
+    let output = retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
     assert!(run_ok(&["snapshot", "verify", path_str(&copy)]).contains("intact"), "{output}");
     await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
 }
@@ -56,8 +53,7 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     let file = cluster.dir.join("cluster.json");
     let with_cluster = cluster_args(&file);
     let mut client = Client::connect(Config::new(cluster.servers())).unwrap();
-    let mut put =
-        |key: &str| poll_until(TIMEOUT, || client.put(key.as_bytes(), b"value").ok()).expect("a majority");
+    let mut put = |key: &str| poll_until(TIMEOUT, || client.put(key.as_bytes(), b"value").ok()).expect("a majority");
     put("before");
     let snapshot = cluster.dir.join("saved");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
@@ -96,24 +92,11 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     assert!(run_failing(&replay("999999", &unused_path)).contains("its log ends with batch"));
     assert!(run_failing(&replay("yesterday", &unused_path)).contains("neither a batch's number"));
 
-    for (file, keys) in
-        [(&earlier, ["before", "between"].as_slice()), (&later, &["before", "between", "after"])]
-    {
+    for (file, keys) in [(&earlier, ["before", "between"].as_slice()), (&later, &["before", "between", "after"])] {
         cluster.set_step(format!("restoring {}", file.display()));
         let (native, admin) = (free_port().to_string(), free_port().to_string());
         let data = file.with_extension("data");
-        let flags = [
-            "--data",
-            path_str(&data),
-            "--native",
-            &native,
-            "--admin",
-            &admin,
-            "--zk",
-            "off",
-            "--cores",
-            "1",
-        ];
+        let flags = ["--data", path_str(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
         run_ok(&[&["snapshot", "restore", path_str(file)], &flags[..]].concat());
         let _server = Server::start(&flags);
         let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();

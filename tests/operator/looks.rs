@@ -16,10 +16,7 @@ fn top_fails_over_to_another_member() {
     let contact = cluster.follower();
     let admin = cluster.node(contact).admin.to_string();
     let output = retry_until_output(&["top", "--once", "--admin", &admin], "leader");
-    assert!(
-        output.contains(&format!("as seen by node {contact}.")) && output.contains("peer address"),
-        "{output}"
-    );
+    assert!(output.contains(&format!("as seen by node {contact}.")) && output.contains("peer address"), "{output}");
 
     let mut command = Command::new(QUORATE);
     command.args(["top", "--json", "--admin", &admin]).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -27,14 +24,13 @@ fn top_fails_over_to_another_member() {
     let lines = BufReader::new(top.0.stdout.take().unwrap()).lines();
     let (tx, rx) = mpsc::channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| tx.send(line)));
-    let next = || -> serde_json::Value {
-        serde_json::from_str(&rx.recv_timeout(TIMEOUT).expect("another look")).unwrap()
-    };
+    let next =
+        || -> serde_json::Value { serde_json::from_str(&rx.recv_timeout(TIMEOUT).expect("another look")).unwrap() };
     assert_eq!(next()["asked"], contact);
     cluster.set_step(format!("killing node {contact}, which is asked"));
     cluster.kill(&[contact]);
-    let after = poll_until(TIMEOUT, || Some(next()).filter(|report| report["asked"] != contact))
-        .expect("another is asked");
+    let after =
+        poll_until(TIMEOUT, || Some(next()).filter(|report| report["asked"] != contact)).expect("another is asked");
     let silent = format!("Node {contact} is silent");
     assert!(after["findings"].to_string().contains(&silent), "{after}");
 }
@@ -55,12 +51,9 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let secret = std::fs::read_to_string(cluster.dir.join("peer.secret")).unwrap();
     let (archive, report, _) = doctor(&cluster, &[]);
     let about = |report: &serde_json::Value, about: &str| -> Vec<String> {
-        let findings =
-            report["findings"].as_array().unwrap().iter().filter(|finding| finding["about"] == about);
+        let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["about"] == about);
         findings
-            .map(|finding| {
-                format!("{}: {}", finding["grade"].as_str().unwrap(), finding["what"].as_str().unwrap())
-            })
+            .map(|finding| format!("{}: {}", finding["grade"].as_str().unwrap(), finding["what"].as_str().unwrap()))
             .collect()
     };
     for item in ["node", "disk", "space", "clock", "io_uring", "open files", "ports", "secret", "cluster"] {
@@ -81,25 +74,17 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let credentials = Authority::new(&cluster.dir, "ours").issue("n1", "/CN=n1", "DNS:node-1.quorate", 5);
     let key = std::fs::read_to_string(&credentials.key).unwrap();
     let log = cluster.dir.join("worst.log");
-    std::fs::write(&log, format!("a line\nauth with password=hunter2, secret {secret}\n{key}the end\n"))
-        .unwrap();
+    std::fs::write(&log, format!("a line\nauth with password=hunter2, secret {secret}\n{key}the end\n")).unwrap();
     let ca = credentials.cert.with_file_name("ca.pem");
     let (cert, key_file) = (path_str(&credentials.cert), path_str(&credentials.key));
-    let flags =
-        ["--logs", path_str(&log), "--tls-cert", cert, "--tls-key", key_file, "--tls-ca", path_str(&ca)];
+    let flags = ["--logs", path_str(&log), "--tls-cert", cert, "--tls-key", key_file, "--tls-ca", path_str(&ca)];
     let (archive, report, _) = doctor(&cluster, &flags);
-    assert!(
-        archive.contains("a line\nauth with password=") && archive.contains("\nthe end"),
-        "no log is there"
-    );
+    assert!(archive.contains("a line\nauth with password=") && archive.contains("\nthe end"), "no log is there");
     let key = key.lines().nth(1).unwrap();
     for item in ["hunter2", secret.trim(), key, "PRIVATE KEY"] {
         assert!(!archive.contains(item), "{item} is in the archive");
     }
-    assert!(
-        about(&report, "certificates").iter().any(|finding| finding.starts_with("warning")),
-        "{report:#}"
-    );
+    assert!(about(&report, "certificates").iter().any(|finding| finding.starts_with("warning")), "{report:#}");
 
     cluster.set_step("taking a port of a node that is down");
     let native = cluster.node(1).native;
@@ -121,18 +106,15 @@ fn a_running_node_reloads_its_configuration() {
     let (file, data) = (tmp.path().join("node.toml"), tmp.path().join("data"));
     let admin = free_port();
     let write_at = |admin: SocketAddr, extra_config: &str| {
-        let base_config = format!(
-            "data = {data:?}\nadmin = \"{admin}\"\nnative = \"{}\"\nzk = \"off\"\ncores = 1\n",
-            free_port()
-        );
+        let base_config =
+            format!("data = {data:?}\nadmin = \"{admin}\"\nnative = \"{}\"\nzk = \"off\"\ncores = 1\n", free_port());
         std::fs::write(&file, format!("{base_config}{extra_config}\n")).unwrap();
     };
     let write = |extra_config: &str| write_at(admin, &format!("may-see = [\"anybody\"]\n{extra_config}"));
     write("");
     let _server = Server::start(&["--config", path_str(&file)]);
-    let delete_plan = |code: &str| {
-        request(admin, "DELETE", "/plan").starts_with(&format!("HTTP/1.1 {code} ")).then_some(())
-    };
+    let delete_plan =
+        |code: &str| request(admin, "DELETE", "/plan").starts_with(&format!("HTTP/1.1 {code} ")).then_some(());
     let is_denied = || delete_plan("403");
     poll_until(TIMEOUT, is_denied).expect("operations are refused");
     // This file has no permission settings, but it also changes the admin address, so the node must not apply it.

@@ -83,11 +83,7 @@ impl Cluster {
         for _ in 0..20 {
             let offset = free_offset().to_string();
             let disk = |id: u8| {
-                SmallDisk::new(
-                    &dir.join(format!("node-{id}")),
-                    &dir.join(format!("disk-{id}.img")),
-                    megabytes?,
-                )
+                SmallDisk::new(&dir.join(format!("node-{id}")), &dir.join(format!("disk-{id}.img")), megabytes?)
             };
             let disks: Vec<SmallDisk> = (1..=nodes).map_while(disk).collect();
             if megabytes.is_some() && disks.len() < usize::from(nodes) {
@@ -95,10 +91,7 @@ impl Cluster {
             }
             let mut command = program();
             let count = nodes.to_string();
-            command
-                .args(["dev", "--nodes", &count, "--port-offset", &offset, "--data"])
-                .arg(&dir)
-                .args(flags);
+            command.args(["dev", "--nodes", &count, "--port-offset", &offset, "--data"]).arg(&dir).args(flags);
             let dev = command.stdout(Stdio::null()).spawn().unwrap();
             let mut cluster = Cluster { dir: dir.clone(), dev, disk: None, disks, step: "starting".into() };
             let ready = poll_until(TIMEOUT, || match cluster.dev.try_wait().unwrap() {
@@ -198,9 +191,7 @@ impl Cluster {
     pub fn await_ready(&self, ids: &[u64]) {
         for id in ids {
             let ready = poll_until(TIMEOUT, || self.node(*id).is_ready().then_some(()));
-            ready.unwrap_or_else(|| {
-                panic!("node {id} is not ready after {TIMEOUT:?}; its log:\n{}", self.log_of(*id))
-            });
+            ready.unwrap_or_else(|| panic!("node {id} is not ready after {TIMEOUT:?}; its log:\n{}", self.log_of(*id)));
         }
     }
 
@@ -323,15 +314,11 @@ pub fn request(addr: SocketAddr, method: &str, path: &str) -> String {
 pub fn request_bytes(addr: SocketAddr, method: &str, path: &str) -> Vec<u8> {
     let response = request_with_headers(addr, method, path, "");
     let token = || {
-        let (_, body) =
-            str::from_utf8(response.strip_prefix(b"HTTP/1.1 403")?).ok()?.split_once("\r\n\r\n")?;
-        std::fs::read_to_string(serde_json::from_str::<serde_json::Value>(body).ok()?["token_file"].as_str()?)
-            .ok()
+        let (_, body) = str::from_utf8(response.strip_prefix(b"HTTP/1.1 403")?).ok()?.split_once("\r\n\r\n")?;
+        std::fs::read_to_string(serde_json::from_str::<serde_json::Value>(body).ok()?["token_file"].as_str()?).ok()
     };
     match token() {
-        Some(token) => {
-            request_with_headers(addr, method, path, &format!("Authorization: Bearer {token}\r\n"))
-        }
+        Some(token) => request_with_headers(addr, method, path, &format!("Authorization: Bearer {token}\r\n")),
         None => response,
     }
 }
@@ -340,10 +327,7 @@ pub fn request_with_headers(addr: SocketAddr, method: &str, path: &str, headers:
     let mut response = Vec::new();
     let result = TcpStream::connect_timeout(&addr, RESPONSE_TIMEOUT).and_then(|mut stream| {
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        write!(
-            stream,
-            "{method} {path} HTTP/1.1\r\n{headers}Content-Length: 0\r\nConnection: close\r\n\r\n"
-        )?;
+        write!(stream, "{method} {path} HTTP/1.1\r\n{headers}Content-Length: 0\r\nConnection: close\r\n\r\n")?;
         stream.read_to_end(&mut response)
     });
     if result.is_ok() { response } else { Vec::new() }

@@ -23,19 +23,16 @@ pub fn admin_json(admin: SocketAddr, method: &str, path: &str) -> Value {
 /// `members` holds each member's admin address and data directory. Returns the first member's snapshot file.
 pub fn assert_equal_states(members: &[(SocketAddr, PathBuf)], step: &str) -> PathBuf {
     // The members also write a checkpoint or a snapshot, so that their next start has to load one.
-    let request =
-        || members.iter().find_map(|(admin, _)| admin_json(*admin, "POST", "/snapshot")["index"].as_u64());
+    let request = || members.iter().find_map(|(admin, _)| admin_json(*admin, "POST", "/snapshot")["index"].as_u64());
     let snapshots = poll_until(TIMEOUT, || {
         let min_index = request()?;
         // A change of the leader can drop the request.
         poll_until(TIMEOUT / 10, || {
-            let downloads: Vec<_> =
-                members.iter().map(|member| download(member, min_index)).collect::<Option<_>>()?;
+            let downloads: Vec<_> = members.iter().map(|member| download(member, min_index)).collect::<Option<_>>()?;
             downloads.iter().all(|(_, trailer)| trailer.index == downloads[0].1.index).then_some(downloads)
         })
     });
-    let snapshots =
-        snapshots.unwrap_or_else(|| panic!("after {step}, the members do not reach a common index"));
+    let snapshots = snapshots.unwrap_or_else(|| panic!("after {step}, the members do not reach a common index"));
     assert_equal_digests(&snapshots, step);
     snapshots[0].0.clone()
 }
@@ -44,15 +41,9 @@ pub fn assert_equal_digests(snapshots: &[(PathBuf, Trailer)], step: &str) {
     assert!(snapshots.len() >= 3, "the comparison needs three members");
     let (file, Trailer { index, data_hash, length, .. }) = &snapshots[0];
     for (other_file, other) in snapshots {
-        assert_eq!(
-            *data_hash, other.data_hash,
-            "after {step}, the states in {file:?} and {other_file:?} differ"
-        );
+        assert_eq!(*data_hash, other.data_hash, "after {step}, the states in {file:?} and {other_file:?} differ");
     }
-    println!(
-        "{step}: {} members have digest {data_hash:032x} at batch {index} ({length} bytes)",
-        snapshots.len()
-    );
+    println!("{step}: {} members have digest {data_hash:032x} at batch {index} ({length} bytes)", snapshots.len());
 }
 
 fn download((admin, data): &(SocketAddr, PathBuf), min_index: u64) -> Option<(PathBuf, Trailer)> {

@@ -59,8 +59,7 @@ impl Lan {
             && ip(&["addr", "add", &format!("{subnet}.254/24"), "dev", &bridge])
             && ip(&["link", "set", &bridge, "up"]);
         for id in 1..=NODES {
-            let (namespace, bridge_end, node_end) =
-                (self.namespace(id), self.bridge_veth(id), self.node_veth(id));
+            let (namespace, bridge_end, node_end) = (self.namespace(id), self.bridge_veth(id), self.node_veth(id));
             succeeded = succeeded
                 && ip(&["netns", "add", &namespace])
                 && ip(&["link", "add", &bridge_end, "type", "veth", "peer", "name", &node_end])
@@ -118,9 +117,7 @@ impl Lan {
         let log = self.dir.join(format!("node-{id}.log"));
         let log = std::fs::File::options().create(true).append(true).open(log).unwrap();
         let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", &self.namespace(id), QUORATE, "serve", "--config"])
-            .arg(self.config(id));
+        command.args(["netns", "exec", &self.namespace(id), QUORATE, "serve", "--config"]).arg(self.config(id));
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.children[usize::from(id) - 1] = Some(command.spawn().unwrap());
     }
@@ -172,8 +169,7 @@ impl Lan {
     /// Drops everything that `from` sends to `to`. Packets from `to` still arrive.
     pub fn drop_packets(&self, from: u8, to: u8) {
         let (namespace, address, device) = (self.namespace(from), self.address(to), self.node_veth(from));
-        let neighbour =
-            ["neigh", "replace", &address, "lladdr", BLACKHOLE_MAC, "nud", "permanent", "dev", &device];
+        let neighbour = ["neigh", "replace", &address, "lladdr", BLACKHOLE_MAC, "nud", "permanent", "dev", &device];
         assert!(ip(&[&["-n", &namespace][..], &neighbour].concat()));
     }
 
@@ -193,8 +189,7 @@ impl Lan {
         for id in 1..=NODES {
             assert!(ip(&["link", "set", &self.bridge_veth(id), "up"]));
             for other in (1..=NODES).filter(|other| *other != id) {
-                let (namespace, address, device) =
-                    (self.namespace(id), self.address(other), self.node_veth(id));
+                let (namespace, address, device) = (self.namespace(id), self.address(other), self.node_veth(id));
                 let mut command = Command::new("ip");
                 command.args(["-n", &namespace, "neigh", "del", &address, "dev", &device]);
                 let _ = command.stderr(Stdio::null()).status(); // Some entries do not exist.
@@ -211,10 +206,7 @@ impl Drop for Lan {
         }
         for id in 1..=NODES {
             let _ = Command::new("ip").args(["netns", "del", &self.namespace(id)]).status();
-            let _ = Command::new("ip")
-                .args(["link", "del", &self.bridge_veth(id)])
-                .stderr(Stdio::null())
-                .status();
+            let _ = Command::new("ip").args(["link", "del", &self.bridge_veth(id)]).stderr(Stdio::null()).status();
         }
         let _ = Command::new("ip").args(["link", "del", &format!("{}b", self.tag)]).status();
         if std::thread::panicking() {

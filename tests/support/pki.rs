@@ -25,16 +25,9 @@ impl Authority {
         let dir = dir.join(name);
         std::fs::create_dir_all(&dir).unwrap();
         let (ca, key) = (dir.join("ca.pem"), dir.join("ca.key"));
-        let args =
-            ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"];
+        let args = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"];
         let subject = format!("/CN={name}");
-        run(Command::new("openssl")
-            .args(args)
-            .args(["-subj", &subject])
-            .arg("-keyout")
-            .arg(key)
-            .arg("-out")
-            .arg(&ca));
+        run(Command::new("openssl").args(args).args(["-subj", &subject]).arg("-keyout").arg(key).arg("-out").arg(&ca));
         Authority { dir, ca }
     }
 
@@ -43,33 +36,13 @@ impl Authority {
     pub fn issue(&self, file: &str, subject: &str, names: &str, days: i32) -> Credentials {
         let path_with = |extension: &str| self.dir.join(format!("{file}.{extension}"));
         let credentials = Credentials { cert: path_with("pem"), key: path_with("key") };
-        let args = [
-            "req",
-            "-new",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-            "-nodes",
-            "-subj",
-            subject,
-        ];
-        run(Command::new("openssl")
-            .args(args)
-            .arg("-keyout")
-            .arg(&credentials.key)
-            .arg("-out")
-            .arg(path_with("csr")));
+        let args = ["req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject];
+        run(Command::new("openssl").args(args).arg("-keyout").arg(&credentials.key).arg("-out").arg(path_with("csr")));
         let extensions = format!("subjectAltName={names}\nextendedKeyUsage=serverAuth,clientAuth\n");
         std::fs::write(path_with("ext"), extensions).unwrap();
         let mut sign = Command::new("openssl");
         sign.args(["x509", "-req", "-CAcreateserial", "-days", &days.to_string()]);
-        sign.arg("-in")
-            .arg(path_with("csr"))
-            .arg("-CA")
-            .arg(&self.ca)
-            .arg("-CAkey")
-            .arg(self.dir.join("ca.key"));
+        sign.arg("-in").arg(path_with("csr")).arg("-CA").arg(&self.ca).arg("-CAkey").arg(self.dir.join("ca.key"));
         run(sign.arg("-extfile").arg(path_with("ext")).arg("-out").arg(&credentials.cert));
         credentials
     }
@@ -83,9 +56,7 @@ impl Authority {
         }
         let ca = |args: &[&str], file: &Path| {
             let mut command = Command::new("openssl");
-            command
-                .current_dir(&self.dir)
-                .args(["ca", "-config", "lists", "-cert", "ca.pem", "-keyfile", "ca.key"]);
+            command.current_dir(&self.dir).args(["ca", "-config", "lists", "-cert", "ca.pem", "-keyfile", "ca.key"]);
             run(command.args(args).arg(file));
         };
         revoked.into_iter().for_each(|credentials| ca(&["-revoke"], &credentials.cert));

@@ -42,10 +42,7 @@ impl SmallDisk {
         }
         let disk = SmallDisk { mount_point: mount_point.into() };
         std::fs::remove_dir(mount_point.join("lost+found")).unwrap();
-        assert!(
-            run("cp", &["-a", path_str(&backup.join(".")), path_str(mount_point)]),
-            "copied onto the small disk"
-        );
+        assert!(run("cp", &["-a", path_str(&backup.join(".")), path_str(mount_point)]), "copied onto the small disk");
         std::fs::remove_dir_all(backup).unwrap();
         Some(disk)
     }
@@ -83,9 +80,7 @@ impl Ballast {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Does not panic, so that the test's own failure is reported. Unmounts lazily if files are still open.
-        if !run("umount", &[path_str(&self.mount_point)])
-            && !run("umount", &["-l", path_str(&self.mount_point)])
-        {
+        if !run("umount", &[path_str(&self.mount_point)]) && !run("umount", &["-l", path_str(&self.mount_point)]) {
             eprintln!("{} stays mounted", self.mount_point.display());
         }
     }

@@ -87,9 +87,8 @@ impl WriterPool {
     /// writer, because those may already have been in flight.
     pub fn time_to_ack(&self, limit: Duration) -> Duration {
         let (before, start) = (self.acks(), Instant::now());
-        let elapsed = poll_until(limit, || {
-            (self.acks() > before + self.shared.histories.len() as u64).then(|| start.elapsed())
-        });
+        let elapsed =
+            poll_until(limit, || (self.acks() > before + self.shared.histories.len() as u64).then(|| start.elapsed()));
         self.check();
         elapsed.unwrap_or_else(|| panic!("no write was acknowledged within {limit:?}"))
     }
@@ -114,10 +113,7 @@ impl WriterPool {
         self.threads.drain(..).for_each(|thread| thread.join().expect("writers report, they do not panic"));
         self.check();
         let (acks, reads) = (self.acks(), self.shared.reads.load(Ordering::SeqCst));
-        assert!(
-            acks > 0 && reads > 0,
-            "nothing was tested: {acks} writes acknowledged, {reads} reads checked"
-        );
+        assert!(acks > 0 && reads > 0, "nothing was tested: {acks} writes acknowledged, {reads} reads checked");
         self.shared.histories.iter().map(|history| std::mem::take(&mut *history.lock().unwrap())).collect()
     }
 }
@@ -152,8 +148,7 @@ impl Writer {
                 _ => self.with_client(&mut plain_client, false, Writer::write),
             };
             if let Err(violation) = result {
-                let violation =
-                    format!("writer {} (seconds {:.1}): {violation}", self.id, self.elapsed_secs());
+                let violation = format!("writer {} (seconds {:.1}): {violation}", self.id, self.elapsed_secs());
                 self.shared.violation.lock().unwrap().get_or_insert(violation);
                 return;
             }
@@ -263,9 +258,7 @@ fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) ->
     let name = String::from_utf8_lossy(key);
     match actual {
         None => Err(format!("{name}, acknowledged at revision {revision}, is not there")),
-        Some(actual) if actual.value != value => {
-            Err(format!("{name} has another value than was acknowledged"))
-        }
+        Some(actual) if actual.value != value => Err(format!("{name} has another value than was acknowledged")),
         Some(actual) if actual.modified != revision => {
             Err(format!("{name} was acknowledged at revision {revision}, it has {}", actual.modified))
         }
@@ -278,16 +271,13 @@ pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
     await_agreement(nodes);
     let mut first: Option<Vec<Kv>> = None;
     for node in nodes {
-        let mut client =
-            poll_until(READ_BACK_TIMEOUT, || Client::connect(Config::new([node.native.clone()])).ok())
-                .expect("a node that is ready");
+        let mut client = poll_until(READ_BACK_TIMEOUT, || Client::connect(Config::new([node.native.clone()])).ok())
+            .expect("a node that is ready");
         let all_keys = Range { key: b"\0".to_vec(), end: b"\0".to_vec(), ..Range::default() };
         // Retry, because a stalled machine causes elections, during which reads fail.
-        let linearizable =
-            poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("a quorum");
+        let linearizable = poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("a quorum");
         client.local_reads(true);
-        let local =
-            poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("its own state");
+        let local = poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("its own state");
         assert!(linearizable.kvs == local.kvs, "node {}'s own state is not what the cluster says", node.id);
         audit_node(&local.kvs, histories);
         assert!(*first.get_or_insert(local.kvs.clone()) == local.kvs, "node {} holds another state", node.id);
@@ -303,11 +293,7 @@ fn audit_node(actual: &[Kv], histories: &[WriteHistory]) {
         }
         for (key, value) in &history.unknown {
             if let Some(kv) = actual.remove(&key[..]) {
-                assert!(
-                    kv.value == *value,
-                    "{} has a value that was never written",
-                    String::from_utf8_lossy(key)
-                );
+                assert!(kv.value == *value, "{} has a value that was never written", String::from_utf8_lossy(key));
             }
         }
         let write_count = actual.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);

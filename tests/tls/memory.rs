@@ -43,9 +43,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     assert!((0..30).any(has_closed), "all {} connections are open", streams.len());
     let session = |_| {
         let stream = TcpStream::connect(native).unwrap();
-        let Socket::Tls(tls_stream) = Socket::new(stream, "127.0.0.1", Some(&config)).unwrap() else {
-            unreachable!()
-        };
+        let Socket::Tls(tls_stream) = Socket::new(stream, "127.0.0.1", Some(&config)).unwrap() else { unreachable!() };
         let (mut session, mut stream) = *tls_stream;
         session.complete_io(&mut stream).unwrap();
         let _ = stream.write_all(&[&[23, 3, 3, 0x40, 0], &[0; 16_000][..]].concat());

@@ -87,8 +87,7 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     connect_as(&ann).unwrap();
     assert_all_served();
     let response = status(admin, &authority.ca, &ann);
-    let (_, rejected) =
-        response.split_once("\"files_refused\":[\"").expect("why the new list is not in force");
+    let (_, rejected) = response.split_once("\"files_refused\":[\"").expect("why the new list is not in force");
     assert!(rejected.contains("crl.pem") && response.contains("revocation list"), "{response}");
     authority.revoke(None);
     let is_reloaded = || status(admin, &authority.ca, &ann).contains("\"files_refused\":[]").then_some(());

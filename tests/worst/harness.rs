@@ -55,28 +55,23 @@ impl Cost {
 impl fmt::Display for Cost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:7.2} ms in {:5} turns;", self.longest_ms(), self.turns)?;
-        self.calls
-            .iter()
-            .try_for_each(|(name, (longest, total))| write!(f, " {name} {longest:.2} of {total:.1}"))
+        self.calls.iter().try_for_each(|(name, (longest, total))| write!(f, " {name} {longest:.2} of {total:.1}"))
     }
 }
 
 impl Harness {
     pub fn new(scale: usize) -> Harness {
         let origin = Origin::new(NodeId(1), 0, BootCount(1));
-        let config =
-            zk::Config { per_address_max: 0, allowed_words: vec!["*".into()], ..zk::Config::default() };
+        let config = zk::Config { per_address_max: 0, allowed_words: vec!["*".into()], ..zk::Config::default() };
         let doors = Doors {
             native: Some(Default::default()),
             zk: Some(zk::Zk::new(origin, config.into(), zk::ServerStats::new(1).into())),
             ..Doors::default()
         };
-        let mut edge_harness =
-            EdgeHarness::new(origin, Default::default(), ConnectionLimits::default(), doors, 64);
+        let mut edge_harness = EdgeHarness::new(origin, Default::default(), ConnectionLimits::default(), doors, 64);
         edge_harness.edge.set_account(MemoryAccount::new(1 << 30, 1).into(), 0);
-        let EdgeHarness {
-            edge, net, order: from_edge, apply: reads, from_order: to_edge, from_apply, ..
-        } = edge_harness;
+        let EdgeHarness { edge, net, order: from_edge, apply: reads, from_order: to_edge, from_apply, .. } =
+            edge_harness;
         let (to_apply, apply_in) = channel(256);
         let (apply_out, apply_rx) = channel(1024);
         let channels = ApplyChannels { order: (apply_out, apply_in), edges: vec![(from_apply, reads)] };
@@ -161,8 +156,7 @@ impl Harness {
 
     fn seal(&mut self, builder: BatchBuilder, flags: u16) {
         self.last_index = self.last_index.next();
-        let batch =
-            builder.seal(ClusterId(1), Epoch(1), self.last_index, Chain::default(), flags, 7, self.now);
+        let batch = builder.seal(ClusterId(1), Epoch(1), self.last_index, Chain::default(), flags, 7, self.now);
         self.to_apply.send(ApplyIn::Committed(vec![batch]));
     }
 

@@ -40,10 +40,8 @@ const CALL_MS: f64 = 10.0;
 
 /// The higher limit for `COPYING_CASES`, which copy a response of tens of megabytes in one call.
 const COPY_MS: f64 = 40.0;
-const COPYING_CASES: [&str; 2] = [
-    "kv: a transaction with ranges, compares and deletions",
-    "kv: a transaction that sorts a folder by value",
-];
+const COPYING_CASES: [&str; 2] =
+    ["kv: a transaction with ranges, compares and deletions", "kv: a transaction that sorts a folder by value"];
 
 #[test]
 #[ignore = "takes a fast build"]

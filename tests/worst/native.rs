@@ -3,8 +3,7 @@
 use quorate_base::Nanos;
 use quorate_doors::native::wire::{self, RequestKind};
 use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn,
-    Write, flag,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write, flag,
 };
 
 use crate::Case;
@@ -13,11 +12,7 @@ use crate::harness::{Cost, Harness};
 pub const CASES: &[Case] = &[
     Case { name: "kv: a megabyte of small puts", min_turns: 5, run: puts },
     Case { name: "kv: transactions with as many steps as fit", min_turns: 5, run: transactions },
-    Case {
-        name: "kv: a transaction with ranges, compares and deletions",
-        min_turns: 2,
-        run: wide_transaction,
-    },
+    Case { name: "kv: a transaction with ranges, compares and deletions", min_turns: 2, run: wide_transaction },
     Case { name: "kv: large values touched again and again", min_turns: 5, run: touches },
     Case { name: "kv: a range sorted by value", min_turns: 0, run: sorted_range },
     Case { name: "kv: a transaction that sorts a folder by value", min_turns: 2, run: sorted_in_transaction },
@@ -46,19 +41,14 @@ fn write(harness: &mut Harness, client: u32, ops: Vec<Op>) {
     let body = Write { ops }.encode();
     assert!(body.len() <= wire::BODY_MAX as usize, "{} bytes", body.len());
     let reply = harness.request(client, RequestKind::Write, 1, &body);
-    assert!(
-        reply[wire::KIND_OFFSET] == 65,
-        "refused: {}",
-        String::from_utf8_lossy(&reply[wire::HEADER_BYTES..])
-    );
+    assert!(reply[wire::KIND_OFFSET] == 65, "refused: {}", String::from_utf8_lossy(&reply[wire::HEADER_BYTES..]));
 }
 
 /// Writes `count` keys under a prefix, each with a value of `bytes` bytes.
 fn fill(harness: &mut Harness, client: u32, prefix: &str, count: usize, bytes: usize, lease: u64) {
     let batch_size = (800_000 / (bytes + 100)).max(1);
     for from in (0..count).step_by(batch_size) {
-        let ops = (from..count.min(from + batch_size))
-            .map(|n| Op::Put(Put { lease, ..put(key(prefix, n), bytes) }));
+        let ops = (from..count.min(from + batch_size)).map(|n| Op::Put(Put { lease, ..put(key(prefix, n), bytes) }));
         write(harness, client, ops.collect());
     }
 }
@@ -100,8 +90,7 @@ fn wide_transaction(harness: &mut Harness) -> Cost {
     let client = harness.connect_native();
     fill(harness, client, "f", 20_000 / harness.scale, 40, 0);
     let (key, end) = prefix_range("f");
-    let compare =
-        Compare { key: key.clone(), end: self::key("f", 20), op: CompareOp::Greater, target: Target::Mod(0) };
+    let compare = Compare { key: key.clone(), end: self::key("f", 20), op: CompareOp::Greater, target: Target::Mod(0) };
     let range = Step::Range(Range { key: key.clone(), end: end.clone(), ..Range::default() });
     let delete = Step::Delete(Delete { key, end, flags: flag::PREV_KV });
     let mut then = vec![range; 20];
@@ -209,13 +198,8 @@ fn lease_lists(harness: &mut Harness) -> Cost {
 fn history(harness: &mut Harness) -> Cost {
     let client = harness.connect_native();
     fill(harness, client, "h", 50_000 / harness.scale, 1_000, 0);
-    let query = |key: &str| HistoryQuery {
-        key: key.into(),
-        end: vec![0],
-        revision: 2,
-        flags: 1,
-        ..HistoryQuery::default()
-    };
+    let query =
+        |key: &str| HistoryQuery { key: key.into(), end: vec![0], revision: 2, flags: 1, ..HistoryQuery::default() };
     harness.start_measuring();
     read(harness, client, &Query::HistoryQuery(query("h")));
     harness.request(client, RequestKind::Watch, 9, &query("h").encode());
@@ -227,9 +211,8 @@ fn ranges(harness: &mut Harness) -> Cost {
     let client = harness.connect_native();
     fill(harness, client, "a", 1_000, 900, 0);
     let (key, end) = prefix_range("a");
-    let encode_range = |flags| {
-        Query::Range(Range { key: key.clone(), end: end.clone(), flags, ..Range::default() }).encode()
-    };
+    let encode_range =
+        |flags| Query::Range(Range { key: key.clone(), end: end.clone(), flags, ..Range::default() }).encode();
     let mut frames = Vec::new();
     for n in 0..2_000 / harness.scale as u64 {
         let flags = if n % 100 == 0 { 0 } else { flag::COUNT_ONLY };

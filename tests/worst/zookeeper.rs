@@ -143,11 +143,7 @@ fn rolled_back_multi(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     call(harness, client, op::MULTI, &finish_multi(record));
     let cost = harness.cost.clone();
-    assert_eq!(
-        call(harness, client, op::EXISTS, &path_with_watch(b"/00000", false)).0,
-        -101,
-        "it was taken back"
-    );
+    assert_eq!(call(harness, client, op::EXISTS, &path_with_watch(b"/00000", false)).0, -101, "it was taken back");
     cost
 }
 
@@ -237,8 +233,7 @@ fn quota(harness: &mut Harness) -> Cost {
     let stats = create(b"/zookeeper/quota/c/zookeeper_stats", b"count=0,bytes=0", acl::OPEN, 0);
     call_ok(harness, client, op::CREATE, &stats);
     let cost = harness.cost.clone();
-    let data =
-        call(harness, client, op::GET_DATA, &path_with_watch(b"/zookeeper/quota/c/zookeeper_stats", false)).1;
+    let data = call(harness, client, op::GET_DATA, &path_with_watch(b"/zookeeper/quota/c/zookeeper_stats", false)).1;
     let expected = format!("count={},bytes=0", 100_000 / harness.scale + 1);
     assert!(data[4..].starts_with(expected.as_bytes()), "{}", String::from_utf8_lossy(&data));
     cost
@@ -285,8 +280,7 @@ fn set_watches(harness: &mut Harness) -> Cost {
     for kind in 0..3 {
         let count = 30_000 / harness.scale as i32;
         record.put_i32(if kind == 1 { count } else { 0 });
-        (0..if kind == 1 { count } else { 0 })
-            .for_each(|n| record.put_bytes(format!("/no/{n:06}").as_bytes()));
+        (0..if kind == 1 { count } else { 0 }).for_each(|n| record.put_bytes(format!("/no/{n:06}").as_bytes()));
     }
     harness.start_measuring();
     call_ok(harness, client, op::SET_WATCHES, &record);
@@ -328,12 +322,7 @@ fn ttl_nodes(harness: &mut Harness) -> Cost {
             record.put_i64(1 << 39);
             record
         };
-        call_ok(
-            harness,
-            client,
-            op::MULTI,
-            &finish_multi(multi(op::CREATE_TTL, (from..from + 10_000).map(create_op))),
-        );
+        call_ok(harness, client, op::MULTI, &finish_multi(multi(op::CREATE_TTL, (from..from + 10_000).map(create_op))));
     }
     harness.start_measuring();
     harness.wait(Nanos::from_millis(30_000));

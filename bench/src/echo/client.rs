@@ -36,13 +36,7 @@ struct Connection {
 }
 
 impl Client {
-    pub fn new(
-        server: SocketAddr,
-        conn_count: usize,
-        depth: usize,
-        body_len: usize,
-        duration: Nanos,
-    ) -> Client {
+    pub fn new(server: SocketAddr, conn_count: usize, depth: usize, body_len: usize, duration: Nanos) -> Client {
         let mut frame = vec![0; HEADER_LEN + body_len];
         frame[..4].copy_from_slice(&(body_len as u32).to_le_bytes());
         Client {
@@ -65,11 +59,8 @@ impl StageGroup for Client {
     fn on_net<P: Ports>(&mut self, _: Nanos, event: NetEvent<'_>, _: &mut P) {
         match event {
             NetEvent::Dialled { conn, .. } => {
-                let connection = Connection {
-                    unsent_frames: self.depth as u64,
-                    buffer: Some(Vec::new()),
-                    ..Connection::default()
-                };
+                let connection =
+                    Connection { unsent_frames: self.depth as u64, buffer: Some(Vec::new()), ..Connection::default() };
                 self.connections.insert(conn.slot, connection);
                 self.dirty.push(conn);
             }
@@ -88,8 +79,7 @@ impl StageGroup for Client {
                 connection.unsent_frames += count;
                 let now = runtime::now();
                 while count > 0 {
-                    let (sent_at, remaining) =
-                        connection.in_flight.front_mut().expect("an answer to nothing");
+                    let (sent_at, remaining) = connection.in_flight.front_mut().expect("an answer to nothing");
                     let matched = count.min(*remaining);
                     self.latency_ns.saturating_record_n(now.since(*sent_at).0, matched);
                     (*remaining, count) = (*remaining - matched, count - matched);

@@ -58,10 +58,8 @@ fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
         let colons: Vec<usize> = (0..body.len()).filter(|offset| body[*offset] == b':').collect();
         if !colons.is_empty() {
             let start = *rng.pick(&colons) + 1;
-            let end = body[start..]
-                .iter()
-                .position(|byte| b",}]".contains(byte))
-                .map_or(body.len(), |offset| start + offset);
+            let end =
+                body[start..].iter().position(|byte| b",}]".contains(byte)).map_or(body.len(), |offset| start + offset);
             body.splice(start..end, rng.pick(&UNUSUAL_VALUES).bytes());
         }
     }
@@ -232,8 +230,7 @@ pub fn fuzz_filter(rng: &mut Rng) -> bool {
     }
     let text = String::from_utf8_lossy(&text);
     let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
-    let negated =
-        Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the opposite of a filter is one");
+    let negated = Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the opposite of a filter is one");
     assert!(rows.iter().all(|row| filter.matches(row) != negated.matches(row)), "{text}");
     true
 }
@@ -307,10 +304,8 @@ pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
     } else {
         corrupt(rng, &mut archive);
     }
-    let (mut reader, mut import) = (
-        ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true)),
-        CatalogImporter::default(),
-    );
+    let (mut reader, mut import) =
+        (ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true)), CatalogImporter::default());
     for chunk in archive.chunks(rng.between(1, 8000) as usize) {
         let result = reader.feed(chunk);
         reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));

@@ -36,8 +36,7 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
         let (mut uncompressed, mut roundtrip) = (Vec::new(), Vec::new());
         headers.iter().for_each(|(name, value)| hpack::put_header(&mut uncompressed, (0, name), value));
         let mut fresh_decoder = hpack::Decoder::default();
-        let result = fresh_decoder
-            .decode(&uncompressed, |name, value| roundtrip.push((name.to_vec(), value.to_vec())));
+        let result = fresh_decoder.decode(&uncompressed, |name, value| roundtrip.push((name.to_vec(), value.to_vec())));
         assert!(result.is_ok() && roundtrip == headers);
     }
     true
@@ -84,8 +83,7 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         assert_eq!(json::validate(&ALL, &message), Ok(()));
         let json_text = json::from_protobuf(&ALL, &message);
         let mut reencoded = Vec::new();
-        json::to_protobuf(&ALL, &json_text.parse().expect("it is JSON"), &mut reencoded)
-            .expect("it was written here");
+        json::to_protobuf(&ALL, &json_text.parse().expect("it is JSON"), &mut reencoded).expect("it was written here");
         assert_eq!(json::from_protobuf(&ALL, &reencoded), json_text);
         accepted = true;
     }

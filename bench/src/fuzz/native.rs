@@ -4,9 +4,7 @@ use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin, Rng};
 use quorate_doors::native::Native;
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind};
 use quorate_doors::{Cx, Door, Link, PendingRequests, RequestLimits, StopReason};
-use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Node, Op, Put, Query, Range, Step, Target, Txn, Write,
-};
+use quorate_realms::kv::ops::{Compare, CompareOp, Delete, Node, Op, Put, Query, Range, Step, Target, Txn, Write};
 use rkyv::rancor::Failure;
 
 use super::{corrupt, edge_case_u64};
@@ -100,12 +98,8 @@ fn random_key(rng: &mut Rng) -> Vec<u8> {
 
 fn random_write(rng: &mut Rng) -> Write {
     let ops = (0..rng.below(4)).map(|_| {
-        let put = Put {
-            key: random_key(rng),
-            value: vec![1; rng.below(30) as usize],
-            lease: 0,
-            flags: rng.below(8) as u16,
-        };
+        let put =
+            Put { key: random_key(rng), value: vec![1; rng.below(30) as usize], lease: 0, flags: rng.below(8) as u16 };
         match rng.below(4) {
             0 => Op::Put(put),
             1 => Op::Delete(Delete { key: random_key(rng), end: random_key(rng), flags: 0 }),

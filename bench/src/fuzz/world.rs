@@ -24,8 +24,7 @@ pub struct World {
 
 impl World {
     pub fn new(doors: Doors) -> World {
-        let mut harness =
-            EdgeHarness::new(origin(), RequestLimits::default(), ConnectionLimits::default(), doors, 64);
+        let mut harness = EdgeHarness::new(origin(), RequestLimits::default(), ConnectionLimits::default(), doors, 64);
         let local_member = Member { node: NodeId(1), is_voter: true, address: "127.0.0.1:7400".into() };
         let cluster_view = ClusterView {
             level: u16::MAX,
@@ -57,9 +56,7 @@ impl World {
             while let Some(message) = self.harness.order.try_recv() {
                 busy = true;
                 match message {
-                    EdgeIn::Proposals(proposals) => {
-                        self.apply_commands(proposals.first_sequence, &proposals.commands)
-                    }
+                    EdgeIn::Proposals(proposals) => self.apply_commands(proposals.first_sequence, &proposals.commands),
                     EdgeIn::Reads(reads) => self.harness.serve_reads(&self.machine, &reads),
                     EdgeIn::KeepAlives(_) | EdgeIn::MemberChange { .. } => {}
                 }

@@ -146,12 +146,7 @@ impl Node {
                         ),
                         RequestKind::Hello => {
                             let welcome = Welcome { body_max: BODY_MAX }.encode();
-                            wire::put_frame(
-                                out,
-                                wire::ResponseKind::Welcome as u8,
-                                header.request_id,
-                                &welcome,
-                            );
+                            wire::put_frame(out, wire::ResponseKind::Welcome as u8, header.request_id, &welcome);
                         }
                         _ => wire::put_frame(out, wire::ResponseKind::Pong as u8, header.request_id, &[]),
                     }
@@ -161,14 +156,7 @@ impl Node {
         }
     }
 
-    fn on_peer(
-        &mut self,
-        conn: ConnId,
-        kind: MessageKind,
-        number: u64,
-        payload: &[u8],
-        ports: &mut impl Ports,
-    ) {
+    fn on_peer(&mut self, conn: ConnId, kind: MessageKind, number: u64, payload: &[u8], ports: &mut impl Ports) {
         match kind {
             MessageKind::Hello => {}
             MessageKind::Forward => {
@@ -272,12 +260,7 @@ impl Node {
             let mut rest = batch.body();
             while let Some((prefix, frame)) = rest.split_first_chunk::<PREFIX_LEN>() {
                 let u32_at = |offset: usize| {
-                    u32::from_le_bytes([
-                        prefix[offset],
-                        prefix[offset + 1],
-                        prefix[offset + 2],
-                        prefix[offset + 3],
-                    ])
+                    u32::from_le_bytes([prefix[offset], prefix[offset + 1], prefix[offset + 2], prefix[offset + 3]])
                 };
                 let length = u32_at(12) as usize;
                 if u32_at(8) == u32::from(self.node_id)

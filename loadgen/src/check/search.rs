@@ -68,16 +68,10 @@ mod tests {
             vec![write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)],
             vec![write(1, 0, 10), read(1, 1, 2), read(0, 3, 4)],
             vec![write(1, 0, 10), write(2, 0, 10), read(2, 11, 12), read(1, 13, 14)],
-            vec![
-                write(1, 0, 1),
-                entry(HistoryOp::Write, 2, 2, 3, Outcome::Unknown),
-                read(2, 4, 5),
-                read(1, 6, 7),
-            ],
+            vec![write(1, 0, 1), entry(HistoryOp::Write, 2, 2, 3, Outcome::Unknown), read(2, 4, 5), read(1, 6, 7)],
         ] {
             assert!(
-                check_key_history(&history)
-                    .is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })),
+                check_key_history(&history).is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })),
                 "{history:?}"
             );
         }

@@ -73,8 +73,8 @@ pub fn load(path: &Path) -> Result<Vec<HistoryEntry>, String> {
         if text.is_empty() {
             continue;
         }
-        let entry: HistoryEntry = serde_json::from_str(&text)
-            .map_err(|error| format!("{} is not a history line: {error}", location()))?;
+        let entry: HistoryEntry =
+            serde_json::from_str(&text).map_err(|error| format!("{} is not a history line: {error}", location()))?;
         if entry.end_ns < entry.start_ns {
             return Err(format!("{} ends before it starts", location()));
         }
@@ -110,9 +110,7 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
             Err(CheckError::SearchLimitReached { .. }) => report.undecided += 1,
             Err(_) => {
                 let key = key_history[0].key;
-                report.add_violation(|| {
-                    format!("key {key}: no order of its operations explains what was read")
-                });
+                report.add_violation(|| format!("key {key}: no order of its operations explains what was read"));
             }
         }
     }
@@ -121,9 +119,8 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
 
 /// Fills in the missing revision of a write from a read that returned its value. Consul does not report the revisions of writes.
 fn infer_revisions(entries: &mut [HistoryEntry]) {
-    let is_read = |entry: &&HistoryEntry| {
-        entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok && entry.revision > 0
-    };
+    let is_read =
+        |entry: &&HistoryEntry| entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok && entry.revision > 0;
     let revisions: HashMap<(u64, u64), u64> =
         entries.iter().filter(is_read).map(|entry| ((entry.key, entry.value), entry.revision)).collect();
     for write in entries.iter_mut().filter(|entry| entry.op == HistoryOp::Write && entry.revision == 0) {
@@ -134,9 +131,8 @@ fn infer_revisions(entries: &mut [HistoryEntry]) {
 /// Checks that writes have unique revisions, and that a write that began after another was acknowledged has a higher revision.
 /// This holds across keys because all writes go through one log.
 fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
-    let has_revision = |entry: &&HistoryEntry| {
-        entry.op == HistoryOp::Write && entry.outcome == Outcome::Ok && entry.revision > 0
-    };
+    let has_revision =
+        |entry: &&HistoryEntry| entry.op == HistoryOp::Write && entry.outcome == Outcome::Ok && entry.revision > 0;
     let mut by_start: Vec<&HistoryEntry> = entries.iter().filter(has_revision).collect();
     let mut by_end = by_start.clone();
     let mut by_revision: Vec<&HistoryEntry> = by_start.clone();
@@ -158,9 +154,7 @@ fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
         if let Some(earlier) = newest
             && earlier.revision > entry.revision
         {
-            report.add_violation(|| {
-                format!("real-time order: {entry:?} began after {earlier:?} was acknowledged")
-            });
+            report.add_violation(|| format!("real-time order: {entry:?} began after {earlier:?} was acknowledged"));
         }
     }
 }
@@ -191,19 +185,14 @@ fn check_sessions(entries: &mut [HistoryEntry], report: &mut Report) {
 
 /// Checks that every read is consistent with the write of its value. `entries` is the history of one key, sorted by start time.
 fn check_key(entries: &[HistoryEntry], report: &mut Report) {
-    let writes: HashMap<u64, &HistoryEntry> = entries
-        .iter()
-        .filter(|entry| entry.op == HistoryOp::Write)
-        .map(|entry| (entry.value, entry))
-        .collect();
+    let writes: HashMap<u64, &HistoryEntry> =
+        entries.iter().filter(|entry| entry.op == HistoryOp::Write).map(|entry| (entry.value, entry)).collect();
     for read in entries.iter().filter(|entry| entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok) {
         if read.value == 0 {
             continue; // `check_read_freshness` checks reads of a missing key.
         }
         match writes.get(&read.value) {
-            None => {
-                report.add_violation(|| format!("a read returned a value that was never written: {read:?}"))
-            }
+            None => report.add_violation(|| format!("a read returned a value that was never written: {read:?}")),
             Some(write) if write.outcome == Outcome::Fail => {
                 report.add_violation(|| format!("a refused write was read: {read:?} and {write:?}"));
             }
@@ -222,9 +211,8 @@ fn check_key(entries: &[HistoryEntry], report: &mut Report) {
 /// Checks that a linearizable read returns at least the highest revision that was acknowledged before the read began. A lower
 /// revision means a lost write or a stale read.
 fn check_read_freshness(entries: &[HistoryEntry], report: &mut Report) {
-    let is_relevant = |entry: &&HistoryEntry| {
-        entry.outcome == Outcome::Ok && entry.revision > 0 && entry.op != HistoryOp::LocalRead
-    };
+    let is_relevant =
+        |entry: &&HistoryEntry| entry.outcome == Outcome::Ok && entry.revision > 0 && entry.op != HistoryOp::LocalRead;
     let mut by_end: Vec<&HistoryEntry> = entries.iter().filter(is_relevant).collect();
     by_end.sort_by_key(|entry| entry.end_ns);
     let (mut completed, mut newest) = (by_end.into_iter().peekable(), None::<&HistoryEntry>);
@@ -247,8 +235,7 @@ fn check_read_freshness(entries: &[HistoryEntry], report: &mut Report) {
 /// reads that span it are dropped.
 fn truncate_history(entries: &[HistoryEntry]) -> Vec<HistoryEntry> {
     let Some(cutoff_ns) = entries.get(HOT_OPS).map(|entry| entry.start_ns) else { return entries.to_vec() };
-    let prefix =
-        entries.iter().take(HOT_OPS).filter(|entry| entry.op == HistoryOp::Write || entry.end_ns < cutoff_ns);
+    let prefix = entries.iter().take(HOT_OPS).filter(|entry| entry.op == HistoryOp::Write || entry.end_ns < cutoff_ns);
     prefix
         .map(|entry| {
             let mut entry = *entry;
@@ -305,18 +292,13 @@ mod tests {
             ("real-time order", |entries| entries[0].revision = 9),
             ("two writes", |entries| entries[1].revision = 5),
             ("revisions differ", |entries| entries[2].revision = 4),
-            ("went back", |entries| {
-                entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))
-            }),
+            ("went back", |entries| entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))),
         ];
         for (expected, corrupt) in corrupt {
             let mut entries = valid_history();
             corrupt(&mut entries);
             let report = verify(entries);
-            assert!(
-                report.examples.iter().any(|example| example.contains(expected)),
-                "{expected}: {report:?}"
-            );
+            assert!(report.examples.iter().any(|example| example.contains(expected)), "{expected}: {report:?}");
         }
     }
 
@@ -333,22 +315,8 @@ mod tests {
     fn a_truncated_history_is_still_valid() {
         let mut entries = Vec::new();
         for index in 0..(HOT_OPS as u64 + 500) {
-            entries.push(entry(
-                1,
-                HistoryOp::Write,
-                index + 1,
-                (index * 10, index * 10 + 25),
-                Outcome::Ok,
-                0,
-            ));
-            entries.push(entry(
-                2,
-                HistoryOp::Read,
-                index + 1,
-                (index * 10 + 25, index * 10 + 29),
-                Outcome::Ok,
-                0,
-            ));
+            entries.push(entry(1, HistoryOp::Write, index + 1, (index * 10, index * 10 + 25), Outcome::Ok, 0));
+            entries.push(entry(2, HistoryOp::Read, index + 1, (index * 10 + 25, index * 10 + 29), Outcome::Ok, 0));
         }
         let report = verify(entries);
         assert!(report.passed(), "{report:?}");

@@ -79,9 +79,7 @@ fn meminfo_kb(name: &str) -> Option<u64> {
 }
 
 fn boot_options(line: &str) -> Vec<&str> {
-    line.split_whitespace()
-        .filter(|word| BOOT_OPTIONS.contains(&word.split('=').next().unwrap_or(word)))
-        .collect()
+    line.split_whitespace().filter(|word| BOOT_OPTIONS.contains(&word.split('=').next().unwrap_or(word))).collect()
 }
 
 fn mitigations() -> Map<String, Value> {
@@ -98,11 +96,8 @@ fn disk_info(data_dir: &Path) -> Value {
     };
     let device_path = format!("/sys/dev/block/{device_id}");
     // A partition uses the queue of its disk.
-    let disk_path = if Path::new(&device_path).join("queue").exists() {
-        device_path
-    } else {
-        format!("{device_path}/..")
-    };
+    let disk_path =
+        if Path::new(&device_path).join("queue").exists() { device_path } else { format!("{device_path}/..") };
     let queue = |name: &str| read(format!("{disk_path}/queue/{name}"));
     json!({
         "model": read(format!("{disk_path}/device/model")),

@@ -41,10 +41,7 @@ pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) ->
             return Ok(node.clone());
         }
         if Instant::now() > deadline {
-            return Err(format!(
-                "no server reported itself as leader within {} s",
-                ELECTION_TIMEOUT.as_secs()
-            ));
+            return Err(format!("no server reported itself as leader within {} s", ELECTION_TIMEOUT.as_secs()));
         }
         thread::sleep(Duration::from_millis(100));
     }
@@ -58,15 +55,13 @@ fn is_leader(target: Protocol, node: &Node, access: &SecurityConfig) -> bool {
     }
     let reports_leader = match target {
         Protocol::Zk => exchange(node.address, b"srvr", access).map(|text| text.contains("Mode: leader")),
-        Protocol::Etcd => http_get(node.address, "/metrics", access)
-            .map(|text| text.contains("\netcd_server_is_leader 1\n")),
-        Protocol::Consul => {
-            http_get(node.address, "/v1/agent/self", access).map(|text| is_consul_leader(&text))
+        Protocol::Etcd => {
+            http_get(node.address, "/metrics", access).map(|text| text.contains("\netcd_server_is_leader 1\n"))
         }
-        Protocol::Dns => node
-            .agent
-            .and_then(|agent| http_get(agent, "/v1/agent/self", access))
-            .map(|text| is_consul_leader(&text)),
+        Protocol::Consul => http_get(node.address, "/v1/agent/self", access).map(|text| is_consul_leader(&text)),
+        Protocol::Dns => {
+            node.agent.and_then(|agent| http_get(agent, "/v1/agent/self", access)).map(|text| is_consul_leader(&text))
+        }
         Protocol::Native => None,
     };
     reports_leader.unwrap_or(false)
@@ -77,10 +72,8 @@ fn is_consul_leader(text: &str) -> bool {
 }
 
 pub fn http_get(address: SocketAddr, path: &str, access: &SecurityConfig) -> Option<String> {
-    let request = format!(
-        "GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n",
-        token_header(access)
-    );
+    let request =
+        format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n", token_header(access));
     let raw_response = exchange(address, request.as_bytes(), access)?;
     let response = read_to_close(raw_response.as_bytes()).ok()?;
     (response.status == 200).then(|| String::from_utf8_lossy(&response.body).into_owned())
@@ -137,17 +130,10 @@ mod tests {
             (Protocol::Consul, OK, consul),
         ] {
             let nodes = [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
-            assert_eq!(
-                find_leader(target, &nodes, &SecurityConfig::default()).expect("one leads").id,
-                2,
-                "{target:?}"
-            );
+            assert_eq!(find_leader(target, &nodes, &SecurityConfig::default()).expect("one leads").id, 2, "{target:?}");
         }
         let mut nodes = [node(1, OK), node(2, "HTTP/1.1 200 OK\r\n\r\n{\"leader\":2}")];
         nodes.iter_mut().for_each(|node| node.admin = Some(node.address));
-        assert_eq!(
-            find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("one leads").id,
-            2
-        );
+        assert_eq!(find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("one leads").id, 2);
     }
 }

@@ -58,10 +58,7 @@ impl System {
     }
 
     fn is_quorate(self) -> bool {
-        matches!(
-            self,
-            System::QuorateNative | System::QuorateZk | System::QuorateEtcd | System::QuorateConsul
-        )
+        matches!(self, System::QuorateNative | System::QuorateZk | System::QuorateEtcd | System::QuorateConsul)
     }
 
     pub fn name(self) -> &'static str {
@@ -81,8 +78,7 @@ impl System {
     /// The name and version that the system's own program reports; `None` if it reports none.
     pub fn version(self, paths: &ProgramPaths) -> Option<(&'static str, Value)> {
         let stdout_of = |mut command: Command| {
-            let output =
-                command.stderr(Stdio::null()).output().ok().filter(|output| output.status.success())?;
+            let output = command.stderr(Stdio::null()).output().ok().filter(|output| output.status.success())?;
             String::from_utf8(output.stdout).ok()
         };
         match self {
@@ -112,9 +108,7 @@ impl ProgramPaths {
     fn quorate_program(&self) -> Result<PathBuf, String> {
         match self.program.as_ref().or(self.quorate_bin.as_ref()) {
             Some(program) => Ok(program.clone()),
-            None => std::env::current_exe()
-                .map(|exe| exe.with_file_name("quorate"))
-                .map_err(|error| error.to_string()),
+            None => std::env::current_exe().map(|exe| exe.with_file_name("quorate")).map_err(|error| error.to_string()),
         }
     }
 }

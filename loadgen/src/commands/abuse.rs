@@ -136,8 +136,7 @@ impl Scenario {
             return Err(format!("--secs must be 1 to {SECS_MAX}, --quiet and --settle at least 1"));
         }
         let rate = std::mem::take(&mut load.rate);
-        load.phases =
-            [args.quiet, load.secs, args.settle, args.quiet].map(|secs| Phase { secs, rate }).into();
+        load.phases = [args.quiet, load.secs, args.settle, args.quiet].map(|secs| Phase { secs, rate }).into();
         let plan = run::choose_servers(Plan::from_args(&args.place, &load)?)?;
         if plan.job.is_some() || plan.harm.is_some() {
             return Err("this workload is scripted; choose a plain read/write workload".into());
@@ -165,8 +164,7 @@ impl AttackThread {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
         let thread = thread::spawn(move || {
-            let should_stop =
-                || stop_flag.load(Ordering::Relaxed) || run::stop_flag().load(Ordering::Relaxed);
+            let should_stop = || stop_flag.load(Ordering::Relaxed) || run::stop_flag().load(Ordering::Relaxed);
             match config.target {
                 Protocol::Zk => Attacker::<zk::ZkClient>::run(config, should_stop),
                 Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),

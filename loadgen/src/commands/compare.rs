@@ -57,20 +57,14 @@ impl Side {
         let (name, program) = text.split_once('@').map_or((text, None), |(name, path)| (name, Some(path)));
         if let Ok(system) = System::from_str(name, true) {
             if let Some(missing) = program.filter(|path| !Path::new(path).exists()) {
-                return Err(format!(
-                    "{missing:?} does not exist; write the path of the program after {name}@"
-                ));
+                return Err(format!("{missing:?} does not exist; write the path of the program after {name}@"));
             }
-            return Ok(Side::Managed(
-                system,
-                ProgramPaths { program: program.map(PathBuf::from), ..paths.clone() },
-            ));
+            return Ok(Side::Managed(system, ProgramPaths { program: program.map(PathBuf::from), ..paths.clone() }));
         }
         let (target, cluster) = text.split_once('=').ok_or_else(|| {
             format!("{text:?} is neither a system (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul), nor SYSTEM@PROGRAM, nor TARGET=CLUSTER.json")
         })?;
-        let target =
-            Protocol::from_str(target, true).map_err(|_| format!("{target} is not a known protocol"))?;
+        let target = Protocol::from_str(target, true).map_err(|_| format!("{target} is not a known protocol"))?;
         Ok(Side::Existing(target, cluster.into()))
     }
 
@@ -167,22 +161,12 @@ pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
 
 /// The warm-up time for both sides. If ZooKeeper is started for each run, the warm-up is extended to cover JIT compilation.
 fn warmup_secs(args: &CompareArgs) -> u64 {
-    let is_cold =
-        |side: &String| matches!(Side::parse(side, &args.place), Ok(Side::Managed(System::Zookeeper, _)));
-    if is_cold(&args.a) || is_cold(&args.b) {
-        args.load.warmup.max(JVM_WARMUP_SECS)
-    } else {
-        args.load.warmup
-    }
+    let is_cold = |side: &String| matches!(Side::parse(side, &args.place), Ok(Side::Managed(System::Zookeeper, _)));
+    if is_cold(&args.a) || is_cold(&args.b) { args.load.warmup.max(JVM_WARMUP_SECS) } else { args.load.warmup }
 }
 
 /// Runs the workload once against `side` and returns the result as JSON.
-fn run_once(
-    args: &CompareArgs,
-    side: &Side,
-    results_dir: Option<PathBuf>,
-    exit: &mut Exit,
-) -> Result<Value, Failure> {
+fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
     let (target, cluster, _running) = match side {
         Side::Managed(system, location) => {
             let running = RunningCluster::start(*system, location)
@@ -227,8 +211,7 @@ fn run_once(
 /// Runs a scripted workload once and returns the result as JSON.
 fn run_job(plan: &Plan, job: Job, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
     if matches!(job, Job::Restart | Job::Storm) {
-        let error =
-            "this workload kills servers, which compare does not do; use `loadgen run` for each system";
+        let error = "this workload kills servers, which compare does not do; use `loadgen run` for each system";
         return Err(Failure::new(Exit::Usage, error));
     }
     let result = crate::jobs::run(plan, job).map_err(Failure::from)?;
@@ -251,8 +234,7 @@ fn report(
     exit: Exit,
 ) -> Outcome {
     let load = &args.load;
-    let secs =
-        if load.phases.is_empty() { load.secs } else { load.phases.iter().map(|phase| phase.secs).sum() };
+    let secs = if load.phases.is_empty() { load.secs } else { load.phases.iter().map(|phase| phase.secs).sum() };
     let mut text = format!(
         "A = {}, B = {}, {} pairs, A B B A; {}, windows of {secs} s after {} s\n",
         args.a,
@@ -269,14 +251,12 @@ fn report(
     let mut rows = Vec::new();
     for (metric, more_is_better) in METRICS {
         let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
-        let values: Vec<(f64, f64)> =
-            pairs.iter().filter_map(|(a, b)| Some((value_of(a)?, value_of(b)?))).collect();
+        let values: Vec<(f64, f64)> = pairs.iter().filter_map(|(a, b)| Some((value_of(a)?, value_of(b)?))).collect();
         let ratios: Vec<f64> = values.iter().map(|(a, b)| a / b).collect();
         let Some(ratio) = Ratio::bootstrap(&ratios, args.load.seed) else { continue };
         let noise_ratio = noise.and_then(|(a, b)| Some(value_of(a)? / value_of(b)?));
         // A difference as small as that between two runs of one system is noise.
-        let within_noise =
-            noise_ratio.is_some_and(|noise_ratio| (ratio.median.ln()).abs() <= noise_ratio.ln().abs());
+        let within_noise = noise_ratio.is_some_and(|noise_ratio| (ratio.median.ln()).abs() <= noise_ratio.ln().abs());
         let verdict = match more_is_better {
             None => "",
             Some(_) if !ratio.is_significant() || within_noise => "no difference",
@@ -308,9 +288,7 @@ fn report(
     }
     let is_behind = |result: &Value| result["behind"].as_array().is_some_and(|list| !list.is_empty());
     if pairs.iter().any(|(a, b)| is_behind(a) || is_behind(b)) {
-        text.push_str(
-            "BEHIND: a system did less than --rate asks; its latencies are those of a queue that grows\n",
-        );
+        text.push_str("BEHIND: a system did less than --rate asks; its latencies are those of a queue that grows\n");
     }
     if exit == Exit::Invalid || exit == Exit::Partial {
         text.push_str("INVALID or PARTIAL runs among these: see them one by one with `loadgen run`\n");
@@ -337,10 +315,7 @@ mod tests {
     #[test]
     fn a_clear_difference_is_significant_and_noise_is_not() {
         let clear = Ratio::bootstrap(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
-        assert!(
-            clear.is_significant() && clear.median == 2.0 && clear.low >= 1.9 && clear.high <= 2.1,
-            "{clear:?}"
-        );
+        assert!(clear.is_significant() && clear.median == 2.0 && clear.low >= 1.9 && clear.high <= 2.1, "{clear:?}");
         let noise = Ratio::bootstrap(&[0.9, 1.1, 1.02, 0.98, 1.0], 1).expect("pairs");
         assert!(!noise.is_significant(), "{noise:?}");
         assert_eq!(Ratio::bootstrap(&[], 1), None);

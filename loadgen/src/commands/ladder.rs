@@ -34,11 +34,7 @@ impl FromStr for Objective {
         let quantile = match percentile.trim() {
             "max" => 1.0,
             percentile => {
-                percentile
-                    .strip_prefix('p')
-                    .and_then(|text| text.parse::<f64>().ok())
-                    .ok_or_else(syntax_error)?
-                    / 100.0
+                percentile.strip_prefix('p').and_then(|text| text.parse::<f64>().ok()).ok_or_else(syntax_error)? / 100.0
             }
         };
         let limit = limit.trim();
@@ -85,47 +81,43 @@ pub fn find_max_rate(
     let closed_json = output::run_json(plan, &closed_loop, None);
     let mut steps: Vec<RateStep> = Vec::new();
     let mut index = 0;
-    let mut store =
-        |plan: &Plan, measurement: &run::Measurement, json: &Value, name: &str| -> Option<String> {
-            index += 1;
-            let dir = dir?.join("steps").join(format!("{index:02}-{name}"));
-            results::write(&dir, plan, measurement, json)
-                .err()
-                .map(|error| format!("{}: {error}", dir.display()))
-        };
+    let mut store = |plan: &Plan, measurement: &run::Measurement, json: &Value, name: &str| -> Option<String> {
+        index += 1;
+        let dir = dir?.join("steps").join(format!("{index:02}-{name}"));
+        results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))
+    };
     partial_reasons.extend(store(plan, &closed_loop, &closed_json, "closed"));
-    let mut try_rate =
-        |rate: f64, steps: &mut Vec<RateStep>, partial_reasons: &mut Vec<String>| -> Option<bool> {
-            let step_plan = Plan { rate, preload: false, ..plan.clone() };
-            let measurement = match run::run(&step_plan, None, observer) {
-                Ok(measurement) => measurement,
-                Err(error) => {
-                    partial_reasons.push(format!("at {rate:.0}/s: {}", error.into_message()));
-                    return None;
-                }
-            };
-            let problems = output::find_problems(&step_plan, &measurement);
-            let json = output::run_json(&step_plan, &measurement, None);
-            partial_reasons.extend(store(&step_plan, &measurement, &json, &format!("{rate:.0}")));
-            let should_stop = !measurement.notes.is_empty();
-            partial_reasons.extend(problems.partial);
-            let mut misses = Vec::new();
-            let stats = measurement.total.combined();
-            let latency = stats.latency.value_at_quantile(objective.quantile);
-            if latency > objective.at_most_ns {
-                misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
+    let mut try_rate = |rate: f64, steps: &mut Vec<RateStep>, partial_reasons: &mut Vec<String>| -> Option<bool> {
+        let step_plan = Plan { rate, preload: false, ..plan.clone() };
+        let measurement = match run::run(&step_plan, None, observer) {
+            Ok(measurement) => measurement,
+            Err(error) => {
+                partial_reasons.push(format!("at {rate:.0}/s: {}", error.into_message()));
+                return None;
             }
-            if stats.errors > 0 {
-                misses.push(format!("{} errors", stats.errors));
-            }
-            let achieved_rate = stats.ok as f64 / measurement.secs;
-            if achieved_rate < output::min_sustained_rate(rate, measurement.secs, objective.at_most_ns) {
-                misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
-            }
-            let meets_objective = misses.is_empty();
-            steps.push(RateStep { rate, json, misses, invalid: !problems.invalid.is_empty() });
-            (!should_stop).then_some(meets_objective)
         };
+        let problems = output::find_problems(&step_plan, &measurement);
+        let json = output::run_json(&step_plan, &measurement, None);
+        partial_reasons.extend(store(&step_plan, &measurement, &json, &format!("{rate:.0}")));
+        let should_stop = !measurement.notes.is_empty();
+        partial_reasons.extend(problems.partial);
+        let mut misses = Vec::new();
+        let stats = measurement.total.combined();
+        let latency = stats.latency.value_at_quantile(objective.quantile);
+        if latency > objective.at_most_ns {
+            misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
+        }
+        if stats.errors > 0 {
+            misses.push(format!("{} errors", stats.errors));
+        }
+        let achieved_rate = stats.ok as f64 / measurement.secs;
+        if achieved_rate < output::min_sustained_rate(rate, measurement.secs, objective.at_most_ns) {
+            misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
+        }
+        let meets_objective = misses.is_empty();
+        steps.push(RateStep { rate, json, misses, invalid: !problems.invalid.is_empty() });
+        (!should_stop).then_some(meets_objective)
+    };
     let (mut passing_rate, mut failing_rate) = (0.0, max_rate);
     let mut misses = 0;
     if partial_reasons.is_empty() && max_rate > 0.0 {
@@ -177,11 +169,7 @@ fn report(
     partial_reasons: Vec<String>,
 ) -> LadderResult {
     let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
-    let _ = writeln!(
-        text,
-        "{:>12} {:>12} {:>10} {:>10} {:>10}",
-        "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us"
-    );
+    let _ = writeln!(text, "{:>12} {:>12} {:>10} {:>10} {:>10}", "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us");
     let mut steps_json = Vec::new();
     for step in &steps {
         let cell = |field: &str| step.json[field].as_f64().unwrap_or(0.0);
@@ -203,8 +191,7 @@ fn report(
             "result": step.json }));
     }
     // A step in which the client was too slow invalidates the result only if the result depends on that step.
-    let invalid =
-        steps.iter().any(|step| step.invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
+    let invalid = steps.iter().any(|step| step.invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
     let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
     let _ = match passing_rate > 0.0 {
         true => writeln!(text, "highest rate found that keeps {}: {passing_rate:.0}/s", objective.text),
@@ -214,11 +201,8 @@ fn report(
         text.push_str("INVALID: the result depends on a step in which the client was too slow\n");
     }
     partial_reasons.iter().for_each(|error| text.push_str(&format!("PARTIAL: {error}\n")));
-    let reason = if invalid {
-        vec!["the result depends on a step in which the client was too slow"]
-    } else {
-        Vec::new()
-    };
+    let reason =
+        if invalid { vec!["the result depends on a step in which the client was too slow"] } else { Vec::new() };
     let json = json!({
         "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
         "invalid": reason, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop, "plan": plan,

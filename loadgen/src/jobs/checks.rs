@@ -38,11 +38,7 @@ impl Checks {
         let send = |pool: &mut ClientPool<T>, client, index: usize, tag| {
             clients[index] = client;
             let id = format!("{service}-{index}");
-            pool.send(
-                client,
-                Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }),
-                tag,
-            );
+            pool.send(client, Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }), tag);
         };
         let client_range = first_client..first_client + ctx.plan.conns;
         ctx.run_batch_with_retries(client_range, count, IN_FLIGHT, send, "checks could not be registered")?;
@@ -51,19 +47,11 @@ impl Checks {
 
     fn renew<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, index: usize, tag: u32) {
         let id = format!("{}-{index}", self.service);
-        pool.send(
-            self.clients[index],
-            Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }),
-            tag,
-        );
+        pool.send(self.clients[index], Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }), tag);
     }
 
     /// Returns the number of passing checks according to the server of `client`.
-    fn count_passing<T: ClientProtocol>(
-        &self,
-        ctx: &mut JobContext<'_, T>,
-        client: usize,
-    ) -> Result<i64, RunError> {
+    fn count_passing<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>, client: usize) -> Result<i64, RunError> {
         ctx.query_number(client, Request::Consul(ConsulRequest::CountPassing(&self.service)))
     }
 
@@ -133,11 +121,7 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let first_poller = ctx.connect_clients(plan.servers.len())?;
     let pollers = first_poller..first_poller + plan.servers.len();
     let first_client = ctx.connect_clients(plan.conns)?;
-    ctx.open_sessions_with(
-        first_client,
-        plan.conns,
-        Request::Consul(ConsulRequest::CreateSession(SHORT_TTL_S)),
-    )?;
+    ctx.open_sessions_with(first_client, plan.conns, Request::Consul(ConsulRequest::CreateSession(SHORT_TTL_S)))?;
     let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
     let (start, count) = (clock.now(), plan.clients());
     let deadline = start + plan.secs * SECOND;
@@ -170,9 +154,7 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
                 }
                 // Only 404 means that the session ended. A server without a leader responds with 500, and the next renewal
                 // retries.
-                Event::Done { tag: TAG_SESSION, code: 404, .. } => {
-                    drop(ended_sessions.insert(received.client))
-                }
+                Event::Done { tag: TAG_SESSION, code: 404, .. } => drop(ended_sessions.insert(received.client)),
                 Event::Done { tag: TAG_CHECK, code: 404, .. } => lost_checks += 1,
                 Event::Done { tag: TAG_POLL, code: 0, value } => {
                     if value == count as i64 {
@@ -183,10 +165,7 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
                     }
                     polls += 1;
                     min_passing = min_passing.min(value);
-                    record(
-                        &mut latency,
-                        received.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL),
-                    );
+                    record(&mut latency, received.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL));
                 }
                 _ => {}
             }

@@ -33,8 +33,7 @@ pub(crate) struct JobContext<'a, T> {
 impl<'a, T: ClientProtocol> JobContext<'a, T> {
     pub(crate) fn new(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
         let clock = Clock::start();
-        let settings =
-            ClientSettings { value: vec![b'v'; plan.value_size], session_ms, access: plan.access.clone() };
+        let settings = ClientSettings { value: vec![b'v'; plan.value_size], session_ms, access: plan.access.clone() };
         let pool = ClientPool::new(clock, settings).map_err(local_error)?;
         Ok(JobContext { plan, clock, pool, events: Vec::new() })
     }
@@ -42,28 +41,24 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     /// Connects `count` clients, spread evenly over the servers. Returns the index of the first client.
     pub(crate) fn connect_clients(&mut self, count: usize) -> Result<usize, RunError> {
         let servers = &self.plan.servers;
-        let first_client =
-            (0..count).map(|index| self.pool.add(servers[index % servers.len()])).min().unwrap_or(0);
+        let first_client = (0..count).map(|index| self.pool.add(servers[index % servers.len()])).min().unwrap_or(0);
         let deadline = self.clock.now() + CONNECT_TIMEOUT;
         let mut pending = count;
         self.run_until(deadline, |_, received| {
             pending -= usize::from(received.event == Event::Ready);
             if received.event == Event::Disconnected { Err(()) } else { Ok(pending == 0) }
         })
-        .map_err(|error| {
-            RunError::Connect(error.unwrap_or("the handshake timed out for some clients".into()))
-        })?;
+        .map_err(|error| RunError::Connect(error.unwrap_or("the handshake timed out for some clients".into())))?;
         Ok(first_client)
     }
 
     /// Waits until a reconnecting client has finished its handshake.
     pub(crate) fn wait_until_ready(&mut self, client: usize) -> Result<(), RunError> {
-        let result =
-            self.run_until(self.clock.now() + self.plan.timeout(), |_, received| match received.event {
-                Event::Ready if received.client == client => Ok(true),
-                Event::Disconnected if received.client == client => Err(()),
-                _ => Ok(false),
-            });
+        let result = self.run_until(self.clock.now() + self.plan.timeout(), |_, received| match received.event {
+            Event::Ready if received.client == client => Ok(true),
+            Event::Disconnected if received.client == client => Err(()),
+            _ => Ok(false),
+        });
         result.map_err(|error| RunError::Connect(error.unwrap_or("the handshake timed out".into())))
     }
 
@@ -130,12 +125,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     }
 
     /// Sends a request, waits for the response and returns its arrival time. Any error code except `NODE_EXISTS` is a failure.
-    pub(crate) fn call(
-        &mut self,
-        client: usize,
-        request: Request<'_>,
-        description: &str,
-    ) -> Result<u64, RunError> {
+    pub(crate) fn call(&mut self, client: usize, request: Request<'_>, description: &str) -> Result<u64, RunError> {
         const TAG: u32 = 0x7fff_0001;
         self.pool.send(client, request, TAG);
         let deadline = self.clock.now() + self.plan.timeout();
@@ -154,10 +144,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
                 let code = code_name(self.plan.target, result_code);
                 Err(RunError::Prepare(format!("the server refuses to {description} with {code}")))
             }
-            Err(error) => Err(RunError::Prepare(format!(
-                "{description}: {}",
-                error.unwrap_or("no answer in time".into())
-            ))),
+            Err(error) => {
+                Err(RunError::Prepare(format!("{description}: {}", error.unwrap_or("no answer in time".into()))))
+            }
         }
     }
 
@@ -166,15 +155,14 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         const TAG: u32 = 0x7fff_0003;
         self.pool.send(client, request, TAG);
         let mut number = None;
-        let result =
-            self.run_until(self.clock.now() + self.plan.timeout(), |_, received| match received.event {
-                Event::Done { tag: TAG, value, .. } if received.client == client => {
-                    number = Some(value);
-                    Ok(true)
-                }
-                Event::Disconnected if received.client == client => Err(()),
-                _ => Ok(false),
-            });
+        let result = self.run_until(self.clock.now() + self.plan.timeout(), |_, received| match received.event {
+            Event::Done { tag: TAG, value, .. } if received.client == client => {
+                number = Some(value);
+                Ok(true)
+            }
+            Event::Disconnected if received.client == client => Err(()),
+            _ => Ok(false),
+        });
         let to_error = |error: Option<String>| RunError::Prepare(error.unwrap_or("no answer in time".into()));
         result.map_err(to_error)?;
         number.ok_or_else(|| to_error(None))
@@ -207,8 +195,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         let mut deadline = clock.now() + self.plan.timeout();
         while pending > 0 {
             let remaining = pending;
-            let to_error =
-                |error: String| RunError::Prepare(format!("{remaining} of {count} requests: {error}"));
+            let to_error = |error: String| RunError::Prepare(format!("{remaining} of {count} requests: {error}"));
             if clock.now() >= deadline {
                 return Err(to_error("no answer in time".into()));
             }
@@ -245,12 +232,10 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     ) -> Result<(), RunError> {
         let mut remaining: Vec<usize> = (0..count).collect();
         for _ in 0..ATTEMPTS_MAX {
-            let send_one = |pool: &mut ClientPool<T>, client, index: usize| {
-                send(pool, client, remaining[index], index as u32)
-            };
-            let failed = self
-                .run_batch(clients.clone(), remaining.len(), in_flight, send_one, &mut histogram())?
-                .failed;
+            let send_one =
+                |pool: &mut ClientPool<T>, client, index: usize| send(pool, client, remaining[index], index as u32);
+            let failed =
+                self.run_batch(clients.clone(), remaining.len(), in_flight, send_one, &mut histogram())?.failed;
             remaining = failed.into_iter().map(|index| remaining[index]).collect();
             if remaining.is_empty() {
                 return Ok(());
@@ -280,11 +265,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         let prefix = &self.plan.prefix;
         let root = prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
         if self.plan.target == Protocol::Zk {
-            self.call(
-                client,
-                Request::Create { key: &root, ephemeral: false },
-                "make the directory of the keys",
-            )?;
+            self.call(client, Request::Create { key: &root, ephemeral: false }, "make the directory of the keys")?;
         }
         Ok(root)
     }

@@ -42,11 +42,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let service = |index: usize| format!("{root}/service-{run_id}-{index:05}");
     if plan.target == Protocol::Zk {
         for index in 0..services {
-            ctx.call(
-                first_client,
-                Request::Create { key: &service(index), ephemeral: false },
-                "make a service",
-            )?;
+            ctx.call(first_client, Request::Create { key: &service(index), ephemeral: false }, "make a service")?;
         }
     }
     ctx.open_sessions(first_client, plan.conns)?;
@@ -103,11 +99,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             pending.get_or_insert(next_change);
             next_change += SECOND / CHANGES_PER_S;
             let key = instance(index);
-            let (request, tag) = if is_registered[index] {
-                (Request::Delete(&key), TAG_LEAVE)
-            } else {
-                (join_request(&key), TAG_JOIN)
-            };
+            let (request, tag) =
+                if is_registered[index] { (Request::Delete(&key), TAG_LEAVE) } else { (join_request(&key), TAG_JOIN) };
             is_registered[index] = !is_registered[index];
             ctx.pool.send(first_client + index, request, tag);
         }
@@ -147,8 +140,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     if let Some(meter) = &meter {
         meter.stop(plan, clock, notifications + heartbeats.len(), &mut metrics);
     }
-    let late_count =
-        unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window_end).count();
+    let late_count = unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window_end).count();
     if late_count > 0 && problems.is_empty() {
         problems.push(format!("{late_count} subscribers were not notified within a second"));
     }

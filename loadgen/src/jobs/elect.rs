@@ -7,9 +7,7 @@ use serde_json::Map;
 
 use super::{JobContext, JobResult, UsageMeter, median, millis};
 use crate::clock::{MILLI, SECOND, unique_run_id};
-use crate::load::pool::{
-    ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING,
-};
+use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
 use crate::load::record::{histogram, record};
 use crate::load::run::RunError;
 use crate::plan::Plan;
@@ -34,11 +32,7 @@ struct Election {
 impl Election {
     /// Handles an event of a candidate. A watch reports only that the key changed, so the candidate then tries to acquire the
     /// lock again.
-    fn on_event<T: ClientProtocol>(
-        &mut self,
-        pool: &mut ClientPool<T>,
-        received: ClientEvent,
-    ) -> Result<(), ()> {
+    fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, received: ClientEvent) -> Result<(), ()> {
         let ClientEvent { client, event, time } = received;
         match event {
             Event::WatchFired | Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } => {
@@ -71,8 +65,7 @@ impl Election {
         let result = ctx.run_until(ctx.clock.now() + TIMEOUT, |pool, received| {
             self.on_event(pool, received)?;
             let is_settled = |client: &usize| self.holder == Some(*client) || self.watching.contains(client);
-            let all_informed =
-                candidates.iter().all(|client| self.informed.contains(client) && is_settled(client));
+            let all_informed = candidates.iter().all(|client| self.informed.contains(client) && is_settled(client));
             Ok(self.holder.is_some() && all_informed)
         });
         match (result, self.holder) {
@@ -80,9 +73,7 @@ impl Election {
             (Err(Some(error)), _) => Err(RunError::Prepare(format!("a candidate lost its server: {error}"))),
             _ => {
                 let secs = TIMEOUT / SECOND;
-                Err(RunError::Prepare(format!(
-                    "no leader was elected and known to all candidates within {secs} s"
-                )))
+                Err(RunError::Prepare(format!("no leader was elected and known to all candidates within {secs} s")))
             }
         }
     }
@@ -95,8 +86,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let key = format!("{}/elect-{}", ctx.create_root(first_client)?, unique_run_id());
     ctx.open_sessions(first_client, plan.conns)?;
     let candidates: Vec<usize> = (first_client..first_client + plan.conns).collect();
-    let mut election =
-        Election { key, holder: None, known_at: 0, informed: HashSet::new(), watching: HashSet::new() };
+    let mut election = Election { key, holder: None, known_at: 0, informed: HashSet::new(), watching: HashSet::new() };
     candidates.iter().for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
     let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
     let meter = UsageMeter::start(plan, clock);

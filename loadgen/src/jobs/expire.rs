@@ -50,9 +50,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             ctx.pool.send(counting_client, Request::Count(&root), TAG_COUNT);
             (counting, next_count) = (true, now + COUNT_INTERVAL);
         }
-        ctx.pool
-            .turn(next_write.min(next_count.max(now + MILLI)), &mut ctx.events)
-            .map_err(super::local_error)?;
+        ctx.pool.turn(next_write.min(next_count.max(now + MILLI)), &mut ctx.events).map_err(super::local_error)?;
         for received in std::mem::take(&mut ctx.events) {
             match received.event {
                 Event::Done { tag: TAG_COUNT, value, .. } => {

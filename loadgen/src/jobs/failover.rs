@@ -118,9 +118,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                         record(&mut latency, received.time.saturating_sub(start + index * WRITE_INTERVAL));
                     }
                 }
-                Event::Done { tag, code: 0, .. }
-                    if u64::from(tag) >= FIRST_WRITE_KEY && received.client == writer =>
-                {
+                Event::Done { tag, code: 0, .. } if u64::from(tag) >= FIRST_WRITE_KEY && received.client == writer => {
                     acked.insert(u64::from(tag));
                 }
                 event => {

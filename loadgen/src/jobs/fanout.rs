@@ -49,14 +49,12 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
         }
         ctx.pause(SETTLE_TIME);
         if round == 0 && !plan.pids.is_empty() {
-            metrics
-                .insert("watches_mb".into(), crate::results::output::round(memory_mb(plan) - memory_before));
+            metrics.insert("watches_mb".into(), crate::results::output::round(memory_mb(plan) - memory_before));
         }
         let is_measured = round >= plan.warmup.min(2);
         let meter = UsageMeter::start(plan, ctx.clock);
         let write_time = ctx.clock.now();
-        let notifications =
-            write_and_wait(ctx, writer, change(round), write_time, is_measured.then_some(&mut latency));
+        let notifications = write_and_wait(ctx, writer, change(round), write_time, is_measured.then_some(&mut latency));
         if is_measured {
             let mut costs = Map::new();
             meter.stop(plan, ctx.clock, notifications.count, &mut costs);
@@ -114,10 +112,7 @@ fn set_watches<T: ClientProtocol>(
         _ => Ok(false),
     });
     result.map_err(|error| {
-        RunError::Prepare(format!(
-            "{pending} watches could not be set: {}",
-            error.unwrap_or("no answer".into())
-        ))
+        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no answer".into())))
     })
 }
 

@@ -32,10 +32,8 @@ pub fn run_check_failures<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, R
         let register = ConsulRequest::Register { service: &service, id, ttl_s: TTL_S };
         ctx.call(agent, Request::Consul(register), "register an instance")?;
     }
-    let report =
-        |round| Request::Consul(ConsulRequest::UpdateCheck { id: &ids[0], is_healthy: round % 2 == 1 });
-    let result =
-        measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), report)?;
+    let report = |round| Request::Consul(ConsulRequest::UpdateCheck { id: &ids[0], is_healthy: round % 2 == 1 });
+    let result = measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), report)?;
     for id in &ids {
         let _ = ctx.call(agent, Request::Consul(ConsulRequest::Deregister(id)), "deregister an instance");
     }
@@ -62,21 +60,14 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
     )?;
     let service = format!("loadgen-{}", unique_run_id());
     let nodes: Vec<String> = (0..INSTANCES).map(|index| format!("{service}-{index}")).collect();
-    let join = |node| {
-        Request::Consul(ConsulRequest::CatalogRegister { node, service: &service, id: node, checks: 1 })
-    };
+    let join = |node| Request::Consul(ConsulRequest::CatalogRegister { node, service: &service, id: node, checks: 1 });
     for node in &nodes {
         ctx.call(agent, join(node), "register an instance")?;
     }
     let change = |round| {
-        if round % 2 == 1 {
-            join(&nodes[0])
-        } else {
-            Request::Consul(ConsulRequest::CatalogDeregister(&nodes[0]))
-        }
+        if round % 2 == 1 { join(&nodes[0]) } else { Request::Consul(ConsulRequest::CatalogDeregister(&nodes[0])) }
     };
-    let mut result =
-        measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), change)?;
+    let mut result = measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), change)?;
     result.metrics.insert("instances".into(), (other_instances + INSTANCES).into());
     Ok(result)
 }
@@ -92,8 +83,7 @@ pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, Ru
         pool.send(client, Request::Consul(join), index as u32);
     };
     let start = ctx.clock.now();
-    let result =
-        ctx.run_batch(first_client..first_client + plan.conns, plan.clients(), 1, join, &mut latency)?;
+    let result = ctx.run_batch(first_client..first_client + plan.conns, plan.clients(), 1, join, &mut latency)?;
     let (secs, failed) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed.len());
     let mut metrics = Map::new();
     meter.stop(plan, ctx.clock, (plan.clients() - failed) as u64, &mut metrics);

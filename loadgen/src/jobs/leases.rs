@@ -65,9 +65,8 @@ impl Leases {
         description: &str,
         mut make_request: impl FnMut(usize) -> EtcdRequest<'b>,
     ) -> Result<(), RunError> {
-        let send = |pool: &mut ClientPool<T>, client, index, tag| {
-            pool.send(client, Request::Etcd(make_request(index)), tag)
-        };
+        let send =
+            |pool: &mut ClientPool<T>, client, index, tag| pool.send(client, Request::Etcd(make_request(index)), tag);
         ctx.run_batch_with_retries(self.clients(), self.requested_at.len(), IN_FLIGHT, send, description)
     }
 
@@ -88,11 +87,7 @@ impl Leases {
     }
 
     pub fn renew<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, index: usize) {
-        pool.send(
-            self.first_client + index % self.conns,
-            Request::Etcd(EtcdRequest::Renew(self.id(index))),
-            TAG_RENEW,
-        );
+        pool.send(self.first_client + index % self.conns, Request::Etcd(EtcdRequest::Renew(self.id(index))), TAG_RENEW);
     }
 
     /// If `event` is the response to a renewal, returns the lease's index and whether the lease is still alive.
@@ -172,9 +167,7 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
     }
     // A renewal that has been pending for over a second counts as an error, with its age as its latency.
     let now = clock.now();
-    for sent_at in
-        in_flight.iter().flatten().filter(|sent_at| **sent_at >= window_start && **sent_at + SECOND < now)
-    {
+    for sent_at in in_flight.iter().flatten().filter(|sent_at| **sent_at >= window_start && **sent_at + SECOND < now) {
         record(&mut latency, now - sent_at);
         errors += 1;
     }
@@ -204,29 +197,18 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
         let attach = |index: usize| {
             let (first, lease) = (index as u64 * keys_per_lease + offset, leases.id(index));
-            EtcdRequest::AttachKeys {
-                prefix: &prefix,
-                first,
-                count: KEYS_PER_TXN.min(keys_per_lease - offset),
-                lease,
-            }
+            EtcdRequest::AttachKeys { prefix: &prefix, first, count: KEYS_PER_TXN.min(keys_per_lease - offset), lease }
         };
         leases.request_each(&mut ctx, "leases could not be bound to keys", attach)?;
     }
-    ctx.call(
-        watcher,
-        Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }),
-        "follow the keys",
-    )?;
+    ctx.call(watcher, Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }), "follow the keys")?;
 
     let count = plan.clients();
     let due_time = |index: u64| leases.requested_at[index as usize] + EXPIRING_TTL_S * SECOND;
     let expiries = || (0..count as u64).map(due_time);
     let (first_expiry, last_expiry) = (expiries().min().unwrap_or(0), expiries().max().unwrap_or(0));
     if clock.now() > first_expiry {
-        return Err(RunError::Prepare(
-            "leases expired before all keys were attached: lower --clients".into(),
-        ));
+        return Err(RunError::Prepare("leases expired before all keys were attached: lower --clients".into()));
     }
     ctx.pause(first_expiry.saturating_sub(clock.now() + SECOND));
     let mut background = BackgroundWriter::new(writer, &key, clock.now());

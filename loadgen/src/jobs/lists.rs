@@ -32,13 +32,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             pool.send(client, Request::Create { key: &key(index as u64), ephemeral: false }, tag);
         };
         let clients = first_client..first_client + plan.conns;
-        ctx.run_batch_with_retries(
-            clients,
-            objects as usize,
-            IN_FLIGHT,
-            create,
-            "objects could not be made",
-        )?;
+        ctx.run_batch_with_retries(clients, objects as usize, IN_FLIGHT, create, "objects could not be made")?;
     }
     let stalled_client = ctx.connect_clients(1)?;
     ctx.pool.send(stalled_client, Request::Etcd(EtcdRequest::ListStream(&prefix)), TAG_STALLED);
@@ -61,8 +55,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             let mut records = 0;
             loop {
                 let (start, is_first) = (key(records), records == 0);
-                let page =
-                    EtcdRequest::ListPage { prefix: &prefix, start: &start, limit: PAGE_SIZE, is_first };
+                let page = EtcdRequest::ListPage { prefix: &prefix, start: &start, limit: PAGE_SIZE, is_first };
                 let page_len = ctx.query_number(first_client, Request::Etcd(page))? as u64;
                 records += page_len;
                 if page_len < u64::from(PAGE_SIZE) || records >= objects {

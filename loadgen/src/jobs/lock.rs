@@ -60,8 +60,7 @@ impl HandoverStats {
             meter.stop(plan, ctx.clock, self.handovers, &mut metrics);
         }
         metrics.insert("ops_per_s".into(), round(self.handovers as f64 / plan.secs as f64));
-        metrics
-            .insert("asked_per_handover".into(), round(self.requests as f64 / self.handovers.max(1) as f64));
+        metrics.insert("asked_per_handover".into(), round(self.requests as f64 / self.handovers.max(1) as f64));
         let mean = self.wait_times.iter().sum::<u64>() as f64 / self.wait_times.len().max(1) as f64;
         let max_wait = self.wait_times.iter().max().copied().unwrap_or(0) as f64;
         metrics.insert("max_wait_over_mean".into(), round(if mean > 0.0 { max_wait / mean } else { 0.0 }));
@@ -125,15 +124,13 @@ impl LockQueue {
     }
 
     fn enqueue(&mut self, index: usize, now: u64) -> u64 {
-        self.contenders[index] =
-            Contender { sequence: self.next_sequence, waiting_since: now, is_watching: false };
+        self.contenders[index] = Contender { sequence: self.next_sequence, waiting_since: now, is_watching: false };
         self.next_sequence += 1;
         self.contenders[index].sequence
     }
 
     fn release(&mut self, index: usize, now: u64) -> u64 {
-        (self.released_sequence, self.releaser, self.released_at) =
-            (self.contenders[index].sequence, index, now);
+        (self.released_sequence, self.releaser, self.released_at) = (self.contenders[index].sequence, index, now);
         (self.is_key_deleted, self.late_watcher) = (false, None);
         self.released_sequence
     }
@@ -174,9 +171,7 @@ impl LockQueue {
 
 /// Connects the contenders and opens their sessions or leases. Returns the context, the first client's index and the lock's
 /// directory.
-fn connect_contenders<T: ClientProtocol>(
-    plan: &Plan,
-) -> Result<(JobContext<'_, T>, usize, String), RunError> {
+fn connect_contenders<T: ClientProtocol>(plan: &Plan) -> Result<(JobContext<'_, T>, usize, String), RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let first_client = ctx.connect_clients(plan.conns)?;
     let root = ctx.create_root(first_client)?;
@@ -198,11 +193,7 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
     let mut queue = LockQueue::new(plan.conns, unique_run_id(), clock.now());
     for index in 0..plan.conns {
         let sequence = queue.enqueue(index, clock.now());
-        ctx.pool.send(
-            first_client + index,
-            Request::Create { key: &key(sequence), ephemeral: true },
-            TAG_ENQUEUE,
-        );
+        ctx.pool.send(first_client + index, Request::Create { key: &key(sequence), ephemeral: true }, TAG_ENQUEUE);
     }
     let (window_start, window_end, mut stats) = measurement_window(&ctx);
     let mut meter = None;
@@ -226,17 +217,9 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
             LockAction::Acquire(index) => {
                 let Contender { waiting_since, .. } = queue.contenders[index];
                 stats.on_handover(time, queue.released_at, waiting_since);
-                pool.send(
-                    first_client + index,
-                    Request::Delete(&key(queue.release(index, clock.now()))),
-                    TAG_RELEASE,
-                );
+                pool.send(first_client + index, Request::Delete(&key(queue.release(index, clock.now()))), TAG_RELEASE);
                 let next_key = key(queue.enqueue(index, clock.now()));
-                pool.send(
-                    first_client + index,
-                    Request::Create { key: &next_key, ephemeral: true },
-                    TAG_ENQUEUE,
-                );
+                pool.send(first_client + index, Request::Create { key: &next_key, ephemeral: true }, TAG_ENQUEUE);
                 stats.requests += 3;
             }
             LockAction::Watch => {

@@ -145,8 +145,7 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     }
     if M::WRITE_KINDS > 0 {
         let mut object = histogram_json(&writes);
-        let sum_writes =
-            |field: fn(&OpStats) -> u64| op_stats[..M::WRITE_KINDS].iter().map(field).sum::<u64>();
+        let sum_writes = |field: fn(&OpStats) -> u64| op_stats[..M::WRITE_KINDS].iter().map(field).sum::<u64>();
         object.insert("ops_per_s".into(), per_s(sum_writes(|kind| kind.ok)));
         object.insert("errors".into(), sum_writes(|kind| kind.errors).into());
         metrics.insert("writes".into(), Value::Object(object));

@@ -30,11 +30,8 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let command = plan.restart.as_ref().expect("checked with the plan");
     let fill_plan = Plan { job: None, depth: DEPTH, keys: KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
     let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
-    let log_bytes: u64 = fill_result
-        .servers
-        .iter()
-        .map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes)
-        .sum();
+    let log_bytes: u64 =
+        fill_result.servers.iter().map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes).sum();
     if let Some(command) = &plan.snapshot {
         fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::Local)?;
     }

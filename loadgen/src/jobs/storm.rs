@@ -18,26 +18,22 @@ const TIMEOUT: u64 = 60 * SECOND;
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let leader = find_leader(plan.target, &plan.nodes, &plan.access).map_err(RunError::Prepare)?;
     let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.pid > 0);
-    let victim = follower
-        .ok_or_else(|| RunError::Prepare("no follower has a pid that could be killed".into()))?
-        .clone();
+    let victim =
+        follower.ok_or_else(|| RunError::Prepare("no follower has a pid that could be killed".into()))?.clone();
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
     let first_client = ctx.connect_clients(plan.conns)?;
     ctx.open_sessions(first_client, plan.conns)?;
     ctx.pause(plan.warmup * SECOND);
-    let affected = (first_client..first_client + plan.conns)
-        .filter(|client| ctx.pool.server(*client) == victim.address)
-        .count();
-    let other_servers: Vec<_> =
-        plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
+    let affected =
+        (first_client..first_client + plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
+    let other_servers: Vec<_> = plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
     if affected == 0 || other_servers.is_empty() {
         return Err(RunError::Prepare("no client is at that server, or there is no other".into()));
     }
     let meter = UsageMeter::start(plan, clock);
     let pid = Pid::from_raw(victim.pid as i32).expect("chosen for having one");
-    kill_process(pid, Signal::KILL)
-        .map_err(|error| RunError::Local(format!("pid {}: {error}", victim.pid)))?;
+    kill_process(pid, Signal::KILL).map_err(|error| RunError::Local(format!("pid {}: {error}", victim.pid)))?;
     let killed_at = clock.now();
     let (mut latency, mut reconnected, mut lost_sessions, mut redials) = (histogram(), 0usize, 0u64, 0u64);
     let mut reconnect_times = Vec::new();
@@ -45,10 +41,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         match received.event {
             Event::Disconnected => {
                 redials += 1;
-                pool.redial(
-                    received.client,
-                    other_servers[(received.client + redials as usize) % other_servers.len()],
-                );
+                pool.redial(received.client, other_servers[(received.client + redials as usize) % other_servers.len()]);
             }
             Event::Ready => pool.send(received.client, Request::KeepAlive, TAG_KEEP_ALIVE),
             Event::Done { tag: TAG_KEEP_ALIVE, code, .. } => {

@@ -22,8 +22,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let key = format!("{}/wake", ctx.create_root(writer)?);
     ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "make the key")?;
     let first_client = ctx.connect_clients(plan.conns)?;
-    (first_client..first_client + plan.conns)
-        .for_each(|client| ctx.pool.send(client, Request::Watch(&key), TAG_WATCH));
+    (first_client..first_client + plan.conns).for_each(|client| ctx.pool.send(client, Request::Watch(&key), TAG_WATCH));
     let mut pending = plan.conns;
     let result = ctx.run_until(clock.now() + 60 * SECOND, |_, received| match received.event {
         Event::Done { tag: TAG_WATCH, code: 0, .. } => {
@@ -34,10 +33,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         _ => Ok(false),
     });
     result.map_err(|error| {
-        RunError::Prepare(format!(
-            "{pending} watches could not be set: {}",
-            error.unwrap_or("no answer".into())
-        ))
+        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no answer".into())))
     })?;
     ctx.pause(SETTLE_TIME);
 

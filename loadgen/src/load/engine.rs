@@ -141,10 +141,7 @@ impl<D: Driver> Engine<D> {
                 return Err(self.last_error.take().unwrap_or_else(|| self.unresponsive_error()));
             }
             if let Err(error) = self.turn(deadline) {
-                return Err(ServerError {
-                    server: self.settings.servers[0],
-                    reason: format!("epoll: {error}"),
-                });
+                return Err(ServerError { server: self.settings.servers[0], reason: format!("epoll: {error}") });
             }
         }
     }
@@ -221,11 +218,8 @@ impl<D: Driver> Engine<D> {
 
     fn wait(&mut self, deadline: u64) -> io::Result<()> {
         let next_resend = self.retry_queue.front().map_or(u64::MAX, |(time, ..)| *time);
-        let deadline = deadline
-            .min(self.next_scan)
-            .min(self.next_reconnect)
-            .min(self.recorder.next_tick())
-            .min(next_resend);
+        let deadline =
+            deadline.min(self.next_scan).min(self.next_reconnect).min(self.recorder.next_tick()).min(next_resend);
         let timeout = deadline.saturating_sub(self.clock.now());
         self.poll.wait(Some(timeout), &mut self.ready)
     }
@@ -244,13 +238,7 @@ impl<D: Driver> Engine<D> {
             }
             match source.next(now) {
                 NextOp::Op(op, intended_at) => {
-                    self.send(
-                        index,
-                        op,
-                        intended_at,
-                        now,
-                        S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)),
-                    );
+                    self.send(index, op, intended_at, now, S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)));
                     if S::IS_OPEN_LOOP {
                         position += 1;
                         used_links = used_links.max(position);
@@ -289,8 +277,7 @@ impl<D: Driver> Engine<D> {
             self.dirty.push(index);
         }
         let blocked = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
-        let late =
-            due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
+        let late = due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
         self.recorder.on_send(intended_at, blocked, late);
     }
 
@@ -406,8 +393,7 @@ impl<D: Driver> Engine<D> {
             self.recorder.on_rejection(slot.intended_at);
             self.retry_queue.push_back((now + RETRY_PAUSE, index, link.generation, completion.tag));
             let server = self.settings.servers[link.server];
-            self.last_error
-                .get_or_insert_with(|| ServerError { server, reason: format!("it refuses with {code}") });
+            self.last_error.get_or_insert_with(|| ServerError { server, reason: format!("it refuses with {code}") });
             return;
         }
         slot.busy = false;
@@ -440,8 +426,7 @@ impl<D: Driver> Engine<D> {
     }
 
     fn fail_link(&mut self, index: usize, now: u64, code: i32, reason: String) {
-        self.last_error =
-            Some(ServerError { server: self.settings.servers[self.links[index].server], reason });
+        self.last_error = Some(ServerError { server: self.settings.servers[self.links[index].server], reason });
         self.on_disconnect(index, now, code);
     }
 
@@ -449,8 +434,7 @@ impl<D: Driver> Engine<D> {
     fn on_disconnect(&mut self, index: usize, now: u64, code: i32) {
         for tag in 0..self.links[index].slots.len() {
             if self.links[index].slots[tag].busy {
-                let completion =
-                    Completion { tag: tag as u32, verdict: Verdict::Unknown(code), revision: 0, stamp: 0 };
+                let completion = Completion { tag: tag as u32, verdict: Verdict::Unknown(code), revision: 0, stamp: 0 };
                 self.finish(index, completion, now);
             }
         }
@@ -546,10 +530,7 @@ impl<D: Driver> Engine<D> {
             };
             if overdue {
                 self.fail_link(index, now, CODE_TIMEOUT, format!("no answer within {} ms", timeout / MILLI));
-            } else if link.state == State::Ready
-                && link.in_flight == 0
-                && now - link.last_send > HEARTBEAT_INTERVAL
-            {
+            } else if link.state == State::Ready && link.in_flight == 0 && now - link.last_send > HEARTBEAT_INTERVAL {
                 link.last_send = now;
                 if let Some(pipe) = link.pipe.as_mut() {
                     link.driver.heartbeat(&mut pipe.out);

@@ -138,12 +138,7 @@ pub trait ClientProtocol {
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>);
 
     /// Decodes `input` into `events` and returns the number of bytes consumed.
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<usize, DecodeError>;
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError>;
 
     /// Sends a heartbeat, which also renews the lease.
     fn heartbeat(&mut self, out: &mut Vec<u8>);
@@ -295,11 +290,10 @@ impl<T: ClientProtocol> ClientPool<T> {
         {
             let client = &mut self.clients[index];
             let tls = self.settings.access.tls.as_ref();
-            let result =
-                BufferedSocket::connect_with_capacity(client.server, tls, BUFFER_BYTES).and_then(|pipe| {
-                    self.poll.add(pipe.socket(), index, true)?;
-                    Ok(pipe)
-                });
+            let result = BufferedSocket::connect_with_capacity(client.server, tls, BUFFER_BYTES).and_then(|pipe| {
+                self.poll.add(pipe.socket(), index, true)?;
+                Ok(pipe)
+            });
             self.handshakes += 1;
             client.state = State::Connecting;
             match result {
@@ -363,9 +357,7 @@ impl<T: ClientProtocol> ClientPool<T> {
         match pipe.fill() {
             Ok(FillResult::Data) => self.receive(index, events),
             Ok(FillResult::WouldBlock) => {}
-            Ok(FillResult::Closed) => {
-                self.on_disconnect(index, "the server closed the connection".into(), events)
-            }
+            Ok(FillResult::Closed) => self.on_disconnect(index, "the server closed the connection".into(), events),
             Err(error) => self.on_disconnect(index, error.to_string(), events),
         }
     }

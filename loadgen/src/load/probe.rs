@@ -87,8 +87,7 @@ pub fn register_instances(plan: &Plan) -> Result<(), RunError> {
     for index in 0..10 {
         let service = json!({ "Service": plan.prefix, "Port": 8000 + index });
         let node = format!("{}-{index}", plan.prefix);
-        let body =
-            json!({ "Node": node, "Address": format!("10.0.1.{index}"), "Service": service }).to_string();
+        let body = json!({ "Node": node, "Address": format!("10.0.1.{index}"), "Service": service }).to_string();
         let length = body.len();
         let request = format!(
             "PUT /v1/catalog/register HTTP/1.1\r\nHost: loadgen\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"

@@ -42,10 +42,7 @@ impl RunObserver for Progress {
         }
         self.interval_stats.merge(stats);
         if elapsed_secs.is_multiple_of(LOG_INTERVAL_SECS) {
-            eprintln!(
-                "{}",
-                format_line(plan, elapsed_secs, &self.interval_stats, LOG_INTERVAL_SECS, self.errors)
-            );
+            eprintln!("{}", format_line(plan, elapsed_secs, &self.interval_stats, LOG_INTERVAL_SECS, self.errors));
             self.interval_stats = Stats::default();
         }
     }

@@ -165,8 +165,7 @@ impl SerializedStats {
     }
 
     pub fn to_stats(&self) -> Stats {
-        let [late_sends, queued, sends, unsent, reconnects, retries, rejected, bytes_in, bytes_out] =
-            self.counts;
+        let [late_sends, queued, sends, unsent, reconnects, retries, rejected, bytes_in, bytes_out] = self.counts;
         let histogram = |index: usize| {
             let mut merged = histogram();
             let bytes = hex::decode(&self.histograms[index]).unwrap_or_default();
@@ -218,8 +217,7 @@ impl GapTracker {
     }
 
     pub fn recorded_gaps(&self) -> Vec<(u64, u64)> {
-        let mut sorted =
-            self.gaps.as_ref().map(|gaps| gaps.lock().expect("no thread panics with it").clone());
+        let mut sorted = self.gaps.as_ref().map(|gaps| gaps.lock().expect("no thread panics with it").clone());
         sorted.iter_mut().for_each(|sorted| sorted.sort_unstable());
         sorted.unwrap_or_default()
     }
@@ -234,9 +232,7 @@ impl GapTracker {
         {
             gaps.lock().expect("no thread panics with it").push((previous, now));
         }
-        if previous > 0
-            && now > previous
-            && self.longest.fetch_max(now - previous, Ordering::Relaxed) < now - previous
+        if previous > 0 && now > previous && self.longest.fetch_max(now - previous, Ordering::Relaxed) < now - previous
         {
             self.longest_start.store(previous, Ordering::Relaxed);
         }
@@ -273,10 +269,7 @@ mod tests {
         stats.error_codes.insert(-4, 1);
         let line = serde_json::to_string(&SerializedStats::from_stats(&stats)).expect("JSON");
         let decoded = serde_json::from_str::<SerializedStats>(&line).expect("JSON").to_stats();
-        assert_eq!(
-            (decoded.write.latency.clone(), decoded.read.service_time.len()),
-            (stats.write.latency.clone(), 1)
-        );
+        assert_eq!((decoded.write.latency.clone(), decoded.read.service_time.len()), (stats.write.latency.clone(), 1));
         assert_eq!((decoded.ok(), decoded.errors(), decoded.sends), (4999, 1, 9));
         assert_eq!((decoded.rejected, decoded.bytes_out), (5, 77));
         assert_eq!(decoded.error_codes, stats.error_codes);

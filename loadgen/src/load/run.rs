@@ -51,9 +51,7 @@ impl RunError {
 impl From<RunError> for Failure {
     fn from(error: RunError) -> Failure {
         match error {
-            RunError::Connect(message) | RunError::Prepare(message) => {
-                Failure::new(Exit::CannotConnect, message)
-            }
+            RunError::Connect(message) | RunError::Prepare(message) => Failure::new(Exit::CannotConnect, message),
             RunError::Local(message) => Failure::new(Exit::Partial, message),
         }
     }
@@ -194,11 +192,7 @@ pub fn choose_servers(mut plan: Plan) -> Result<Plan, String> {
 }
 
 /// Runs the plan. If `history` is given, each thread records its history in a file derived from that path.
-pub fn run(
-    plan: &Plan,
-    history: Option<&PathBuf>,
-    observer: &mut dyn RunObserver,
-) -> Result<Measurement, RunError> {
+pub fn run(plan: &Plan, history: Option<&PathBuf>, observer: &mut dyn RunObserver) -> Result<Measurement, RunError> {
     match plan.target {
         Protocol::Zk => run_with::<ZkDriver>(plan, history, observer),
         Protocol::Native => run_with::<NativeDriver>(plan, history, observer),
@@ -219,8 +213,7 @@ fn run_with<D: Driver>(
     observer: &mut dyn RunObserver,
 ) -> Result<Measurement, RunError> {
     let clock = Clock::start();
-    let gap_tracker =
-        Arc::new(if plan.fault.is_some() { GapTracker::recording() } else { GapTracker::default() });
+    let gap_tracker = Arc::new(if plan.fault.is_some() { GapTracker::recording() } else { GapTracker::default() });
     let (tick_tx, ticks) = channel();
     let history_parts: Vec<PathBuf> = (0..plan.total_threads())
         .filter_map(|thread| history.map(|path| path.with_extension(format!("part{thread}"))))
@@ -236,15 +229,12 @@ fn run_with<D: Driver>(
             None => {
                 for thread in 0..plan.threads {
                     let (gap_tracker, tick_tx, shared) = (gap_tracker.clone(), tick_tx.clone(), &shared);
-                    scope.spawn(move || {
-                        run_worker::<D>(plan, history, clock, thread, gap_tracker, tick_tx, shared)
-                    });
+                    scope.spawn(move || run_worker::<D>(plan, history, clock, thread, gap_tracker, tick_tx, shared));
                 }
             }
         }
         drop(tick_tx);
-        let measurement =
-            coordinate(plan, clock, &shared, &gap_tracker, &ticks, processes.as_ref(), observer);
+        let measurement = coordinate(plan, clock, &shared, &gap_tracker, &ticks, processes.as_ref(), observer);
         if let (None, Some(processes)) = (&measurement, &processes) {
             processes.kill_all();
         }

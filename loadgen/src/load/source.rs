@@ -86,13 +86,7 @@ impl OpGenerator {
         }
     }
 
-    pub fn with_writes(
-        self,
-        write_kind: WriteKind,
-        shard: u64,
-        shard_count: u64,
-        in_flight: u64,
-    ) -> OpGenerator {
+    pub fn with_writes(self, write_kind: WriteKind, shard: u64, shard_count: u64, in_flight: u64) -> OpGenerator {
         OpGenerator { write_kind, shard, shard_count, in_flight, ..self }
     }
 
@@ -119,9 +113,7 @@ impl OpGenerator {
                 let key = self.picker.pick(false, &mut self.rng);
                 return Op { kind: OpKind::Scan, key, stamp: 1 + self.rng.below(SCAN_MAX) };
             }
-            WriteKind::Update | WriteKind::Rmw | WriteKind::Guard => {
-                self.picker.pick(!is_read, &mut self.rng)
-            }
+            WriteKind::Update | WriteKind::Rmw | WriteKind::Guard => self.picker.pick(!is_read, &mut self.rng),
         };
         if is_read {
             Op { kind: OpKind::Read, key, stamp: 0 }
@@ -176,8 +168,7 @@ impl OpenLoop {
         start: u64,
     ) -> OpenLoop {
         // Threads begin at different points of the period, so that they do not all send at once.
-        let next_start =
-            start as f64 + pacing_rng.next_f64() * paces.first().map_or(0.0, |pace| pace.interval);
+        let next_start = start as f64 + pacing_rng.next_f64() * paces.first().map_or(0.0, |pace| pace.interval);
         paces.reverse();
         OpenLoop { generator, pacing_rng, paces, poisson, next_start, tick: 1 }
     }
@@ -200,18 +191,15 @@ impl Source for OpenLoop {
                 break pace.interval;
             }
             // If a slow pace would schedule a start after its own end, the start moves to the beginning of the next pace.
-            intended_at = intended_at.min(
-                pace.until
-                    + self.paces.iter().rev().nth(1).map_or(0, |next_start| next_start.interval as u64),
-            );
+            intended_at = intended_at
+                .min(pace.until + self.paces.iter().rev().nth(1).map_or(0, |next_start| next_start.interval as u64));
             self.next_start = self.next_start.min(intended_at as f64);
             self.paces.pop();
         };
         if self.due_at(intended_at) > now {
             return NextOp::WaitUntil(self.due_at(intended_at));
         }
-        self.next_start +=
-            if self.poisson { -(1.0 - self.pacing_rng.next_f64()).ln() * interval } else { interval };
+        self.next_start += if self.poisson { -(1.0 - self.pacing_rng.next_f64()).ln() * interval } else { interval };
         NextOp::Op(self.generator.generate(), intended_at)
     }
 
@@ -240,12 +228,7 @@ mod tests {
     use crate::plan::keys::Distribution;
 
     fn generator(reads: f64) -> OpGenerator {
-        OpGenerator::new(
-            Rng::new(1),
-            KeyPicker::new(Distribution::Uniform, 10, 0, 1),
-            reads,
-            StampGenerator::new(0),
-        )
+        OpGenerator::new(Rng::new(1), KeyPicker::new(Distribution::Uniform, 10, 0, 1), reads, StampGenerator::new(0))
     }
 
     fn pace(rate: f64, until: u64) -> Vec<Pace> {
@@ -267,8 +250,7 @@ mod tests {
 
     #[test]
     fn each_phase_has_its_rate() {
-        let paces =
-            [pace(1000.0, 1_000_000_000), pace(10.0, 2_000_000_000), pace(500.0, 3_000_000_000)].concat();
+        let paces = [pace(1000.0, 1_000_000_000), pace(10.0, 2_000_000_000), pace(500.0, 3_000_000_000)].concat();
         let mut source = OpenLoop::new(generator(0.0), Rng::new(9), paces, false, 0);
         let mut counts = [0; 3];
         while let NextOp::Op(_, time) = source.next(u64::MAX) {
@@ -301,8 +283,7 @@ mod tests {
         assert!((9_700..10_300).contains(&times.len()), "{}", times.len());
         let gaps: Vec<f64> = times.windows(2).map(|pair| (pair[1] - pair[0]) as f64 / 1e6).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
-        let std_dev =
-            (gaps.iter().map(|interval| (interval - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
+        let std_dev = (gaps.iter().map(|interval| (interval - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
         assert!((0.93..1.07).contains(&(std_dev / mean)), "{std_dev} {mean}");
         assert_eq!(times, start_times(true), "seeded");
     }
@@ -316,17 +297,13 @@ mod tests {
 
     #[test]
     fn ticks_delay_operations_but_not_their_intended_starts() {
-        let source =
-            OpenLoop::new(generator(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), true, 5_000_000_000);
+        let source = OpenLoop::new(generator(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), true, 5_000_000_000);
         let (mut source, mut now, mut times) = (source.with_tick(10_000_000), 0, Vec::new());
         loop {
             match source.next(now) {
                 NextOp::WaitUntil(time) => now = time,
                 NextOp::Op(_, intended_at) => {
-                    assert!(
-                        now % 10_000_000 == 0 && now - intended_at < 10_000_000,
-                        "{intended_at} at {now}"
-                    );
+                    assert!(now % 10_000_000 == 0 && now - intended_at < 10_000_000, "{intended_at} at {now}");
                     times.push(intended_at);
                 }
                 NextOp::Exhausted => return assert_eq!(times, start_times(true)),

@@ -55,16 +55,8 @@ enum ParentMessage {
 enum ChildMessage {
     StepDone,
     Failed(RunError),
-    Tick {
-        from: u64,
-        tally: SerializedStats,
-    },
-    Ended {
-        gaps: Vec<(u64, u64)>,
-        trouble: Option<RunError>,
-        last_trouble: Option<String>,
-        notes: Vec<String>,
-    },
+    Tick { from: u64, tally: SerializedStats },
+    Ended { gaps: Vec<(u64, u64)>, trouble: Option<RunError>, last_trouble: Option<String>, notes: Vec<String> },
 }
 
 type ChildOutput = BufReader<std::process::ChildStdout>;
@@ -79,8 +71,8 @@ pub struct ProcessPool {
 
 impl ProcessPool {
     pub fn spawn(plan: &Plan, history: Option<&PathBuf>, clock: Clock) -> Result<ProcessPool, String> {
-        let program = std::env::current_exe()
-            .map_err(|error| format!("cannot find the loadgen executable: {error}"))?;
+        let program =
+            std::env::current_exe().map_err(|error| format!("cannot find the loadgen executable: {error}"))?;
         let mut children = Vec::new();
         for index in 0..plan.procs {
             let mut child = Command::new(&program)
@@ -141,8 +133,7 @@ impl ProcessPool {
             }
         }
         shared.finish_step(Ok(())); // After this barrier, the main thread has set the start time.
-        let _ =
-            send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
+        let _ = send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
         loop {
             match receive_message(&mut lines) {
                 Some(ChildMessage::Tick { from, tally: stats }) => {

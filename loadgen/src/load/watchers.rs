@@ -75,9 +75,7 @@ impl WatcherPool {
     /// Disconnects all watchers, and returns what they received.
     pub fn stop(self) -> WatcherStats {
         self.window.is_over.store(true, Ordering::Relaxed);
-        self.thread
-            .join()
-            .unwrap_or_else(|_| WatcherStats { events: 0, error: Some("their thread died".into()) })
+        self.thread.join().unwrap_or_else(|_| WatcherStats { events: 0, error: Some("their thread died".into()) })
     }
 }
 

@@ -108,9 +108,7 @@ impl<D: Driver> Worker<'_, D> {
         self.run_ops(own_keys.clone().map(|key| Op { kind: OpKind::Create, key, stamp: 0 }).collect())?;
         if self.spec.records_history {
             let mut stamps = StampGenerator::new(self.thread + self.plan.total_threads());
-            self.run_ops(
-                own_keys.map(|key| Op { kind: OpKind::Write, key, stamp: stamps.next() }).collect(),
-            )?;
+            self.run_ops(own_keys.map(|key| Op { kind: OpKind::Write, key, stamp: stamps.next() }).collect())?;
         }
         Ok(())
     }
@@ -157,9 +155,7 @@ impl<D: Driver> Worker<'_, D> {
             ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }
         let error = self.engine().last_error().unwrap_or("no answer".into());
-        Err(RunError::Prepare(format!(
-            "keys could not be made in {PREPARE_ATTEMPTS} attempts; last: {error}"
-        )))
+        Err(RunError::Prepare(format!("keys could not be made in {PREPARE_ATTEMPTS} attempts; last: {error}")))
     }
 
     fn measure(&mut self) -> Result<(), RunError> {
@@ -172,8 +168,12 @@ impl<D: Driver> Worker<'_, D> {
         let pacing_rng = rng.fork();
         let picker = KeyPicker::new(plan.dist, plan.keys, self.thread as u64, plan.total_threads() as u64);
         let in_flight = (plan.conns * plan.depth) as u64;
-        let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread))
-            .with_writes(plan.writes, self.thread as u64, plan.total_threads() as u64, in_flight);
+        let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread)).with_writes(
+            plan.writes,
+            self.thread as u64,
+            plan.total_threads() as u64,
+            in_flight,
+        );
         let engine = self.engine();
         engine.set_depth(Some(plan.depth));
         engine.recorder.begin(origin, (start, end));
@@ -204,9 +204,7 @@ impl<D: Driver> Worker<'_, D> {
     fn run_source<S: Source>(&mut self, source: &mut S, issue_until: u64, end: u64) -> Result<(), RunError> {
         let (clock, timeout) = (self.clock, self.plan.timeout());
         let engine = self.engine();
-        engine
-            .run(source, issue_until, end + timeout)
-            .map_err(|error| RunError::Local(format!("epoll: {error}")))?;
+        engine.run(source, issue_until, end + timeout).map_err(|error| RunError::Local(format!("epoll: {error}")))?;
         engine.abandon();
         while let NextOp::Op(op, intended_at) = source.next(u64::MAX) {
             engine.recorder.on_unsent(&op, intended_at, clock.now());

@@ -2,8 +2,7 @@
 
 use super::Responder;
 use crate::wire::http2::{
-    INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
-    put_window_update, setting,
+    INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings, put_window_update, setting,
 };
 use crate::wire::protobuf::{Value, fields, put_varint};
 
@@ -55,10 +54,7 @@ impl Responder for EtcdResponder {
             }
             consumed = PREFACE.len();
             self.is_handshake_done = true;
-            put_settings(
-                out,
-                &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX), (setting::HEADER_TABLE_SIZE, 4096)],
-            );
+            put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX), (setting::HEADER_TABLE_SIZE, 4096)]);
             put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
         }
         while let Some(frame) = parse_frame(&input[consumed..]).ok()? {

@@ -157,12 +157,7 @@ pub const WORKLOADS: &[Workload] = &[
         "updates as Kubernetes writes them, 100 B: put if the revision is still the one seen last, else get; in one request (etcd, native)",
         SOURCE_K8S,
         UNPUBLISHED,
-        load(32, 32, 10_000, 100)
-            .reads(0.0)
-            .dist(Distribution::Sequential)
-            .writes(WriteKind::Guard)
-            .unscaled()
-            .build(),
+        load(32, 32, 10_000, 100).reads(0.0).dist(Distribution::Sequential).writes(WriteKind::Guard).unscaled().build(),
     ),
     entry(
         "etcd-txn-mixed",
@@ -529,26 +524,14 @@ pub const WORKLOADS: &[Workload] = &[
         "1,000 writes/s at the leader; a follower is away for --pause-secs: until it is in sync (--cluster, --restart-cmd)",
         SOURCE_QUORATE,
         "etcd docs: 100 MB in 15 s at 10 MB/s",
-        load(9, 16, 1000, 1024)
-            .reads(0.0)
-            .rate(1000.0)
-            .unscaled()
-            .at_leader()
-            .fault_kind(FaultKind::Away)
-            .build(),
+        load(9, 16, 1000, 1024).reads(0.0).rate(1000.0).unscaled().at_leader().fault_kind(FaultKind::Away).build(),
     ),
     entry(
         "catchup-snap",
         "the same, with a --restart-cmd that wipes the follower's data first and has it join again",
         SOURCE_QUORATE,
         UNPUBLISHED,
-        load(9, 16, 1000, 1024)
-            .reads(0.0)
-            .rate(1000.0)
-            .unscaled()
-            .at_leader()
-            .fault_kind(FaultKind::Away)
-            .build(),
+        load(9, 16, 1000, 1024).reads(0.0).rate(1000.0).unscaled().at_leader().fault_kind(FaultKind::Away).build(),
     ),
     entry(
         "compact-load",

@@ -163,12 +163,7 @@ pub fn list() -> String {
                 writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
             }
             WorkloadKind::LoadSpec(load) => {
-                writeln!(
-                    text,
-                    "    {}; {}",
-                    describe_size(Scale::Small, load),
-                    describe_size(Scale::Full, load)
-                )
+                writeln!(text, "    {}; {}", describe_size(Scale::Small, load), describe_size(Scale::Full, load))
             }
         };
         let _ = writeln!(text, "    source: {}; published: {}", workload.source, workload.published);
@@ -184,11 +179,7 @@ mod tests {
     #[test]
     fn names_are_unique_and_the_small_scale_is_a_tenth() {
         for (index, workload) in WORKLOADS.iter().enumerate() {
-            assert!(
-                WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name),
-                "{}",
-                workload.name
-            );
+            assert!(WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
         }
         let small = |name: &str| match find(name).expect("replayed") {
             WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
@@ -200,9 +191,7 @@ mod tests {
         assert!(find("disk-slow").unwrap_err().contains("not implemented yet"));
         assert!(find("nothing").unwrap_err().contains("no workload"));
         let text = list();
-        assert!(text.contains(
-            "    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"
-        ));
+        assert!(text.contains("    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"));
         assert!(text.contains("discover\n"));
     }
 }

@@ -54,11 +54,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
         problems.invalid.push(format!(
             "the client was the limit: it used {:.0} % of {}; add --threads",
             utilization * 100.0,
-            if plan.total_threads() == 1 {
-                "its core".into()
-            } else {
-                format!("its {} cores", plan.total_threads())
-            }
+            if plan.total_threads() == 1 { "its core".into() } else { format!("its {} cores", plan.total_threads()) }
         ));
     }
     if let Some(Err(reason)) = &measurement.fault {
@@ -66,9 +62,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     }
     if measurement.total.ok() == 0 {
         problems.partial.push("no operation succeeded".into());
-    } else if measurement.series.last().is_some_and(|second| second.ops == 0)
-        && expects_ops_every_second(plan)
-    {
+    } else if measurement.series.last().is_some_and(|second| second.ops == 0) && expects_ops_every_second(plan) {
         problems.partial.push("nothing succeeded in the last second".into());
     }
     if let (Some(reason), Some(error)) = (problems.partial.last_mut(), &measurement.last_error) {
@@ -98,8 +92,7 @@ fn rate_shortfalls(plan: &Plan, measurement: &Measurement) -> Vec<String> {
     };
     let phases = plan.phases.iter().zip(&measurement.phases);
     let per_phase = phases.filter_map(|(phase, stats)| check_rate(phase.rate, phase.secs as f64, stats));
-    let overall =
-        (plan.rate > 0.0).then(|| check_rate(plan.rate, measurement.secs, &measurement.total)).flatten();
+    let overall = (plan.rate > 0.0).then(|| check_rate(plan.rate, measurement.secs, &measurement.total)).flatten();
     per_phase.chain(overall).collect()
 }
 
@@ -138,22 +131,12 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         Cost { ops: total.ok() * plan.batch as u64, server_cpu, client_cpu: Some(measurement.client_cpu_us) };
     // The cost of a mixed load cannot be split between reads and writes.
     let cost_of = |op_stats: &OpStats| {
-        if op_stats.ok == total.ok() {
-            total_cost
-        } else {
-            Cost { ops: 0, server_cpu: None, client_cpu: None }
-        }
+        if op_stats.ok == total.ok() { total_cost } else { Cost { ops: 0, server_cpu: None, client_cpu: None } }
     };
     let gap = measurement.max_gap.map(|gap| gap as f64 / MILLI as f64);
     let mut object = op_stats_json(plan, measurement, &total.combined(), total_cost, gap);
-    object.insert(
-        "read".into(),
-        op_stats_json(plan, measurement, &total.read, cost_of(&total.read), None).into(),
-    );
-    object.insert(
-        "write".into(),
-        op_stats_json(plan, measurement, &total.write, cost_of(&total.write), gap).into(),
-    );
+    object.insert("read".into(), op_stats_json(plan, measurement, &total.read, cost_of(&total.read), None).into());
+    object.insert("write".into(), op_stats_json(plan, measurement, &total.write, cost_of(&total.write), gap).into());
     if !plan.phases.is_empty() {
         object.insert("phases".into(), phases_json(plan, measurement));
     }
@@ -173,9 +156,8 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     object.insert("client_cores".into(), round(measurement.client_cpu_us as f64 / (measurement.secs * 1e6)));
     let ops = total.ok() * plan.batch as u64;
     let per_op = |bytes: u64| if ops == 0 { Value::Null } else { round(bytes as f64 / ops as f64) };
-    let sum_usage = |compute: fn(&Usage) -> u64| {
-        measurement.servers.iter().map(|(_, _, after)| compute(after)).sum::<u64>()
-    };
+    let sum_usage =
+        |compute: fn(&Usage) -> u64| measurement.servers.iter().map(|(_, _, after)| compute(after)).sum::<u64>();
     let before: u64 = measurement.servers.iter().map(|(_, before, _)| before.disk_write_bytes).sum();
     object.insert("wire_bytes_per_op".into(), per_op(total.bytes_in + total.bytes_out));
     if !measurement.servers.is_empty() {
@@ -183,8 +165,7 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         object.insert("disk_bytes_per_op".into(), per_op(written_bytes));
         // Write amplification is the bytes written per node for each byte that the clients sent.
         let sent_bytes = total.bytes_out * measurement.servers.len() as u64;
-        let amplification =
-            if sent_bytes == 0 { Value::Null } else { round(written_bytes as f64 / sent_bytes as f64) };
+        let amplification = if sent_bytes == 0 { Value::Null } else { round(written_bytes as f64 / sent_bytes as f64) };
         object.insert("write_amplification".into(), amplification);
         object.insert("server_rss_mb".into(), round(sum_usage(|usage| usage.rss_kb) as f64 / 1024.0));
     }
@@ -197,24 +178,16 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     if let Some(Ok(fault)) = &measurement.fault {
         let fault_start = fault.at_s as u64;
         let compute = |is_selected: &dyn Fn(u64) -> bool| {
-            let seconds = measurement
-                .histograms
-                .iter()
-                .filter(|(second, _)| is_selected(*second))
-                .map(|(_, packed)| packed);
+            let seconds =
+                measurement.histograms.iter().filter(|(second, _)| is_selected(*second)).map(|(_, packed)| packed);
             let latency = results::merged_latency(seconds);
-            if latency.is_empty() {
-                Value::Null
-            } else {
-                round(latency.value_at_quantile(0.999) as f64 / 1e3)
-            }
+            if latency.is_empty() { Value::Null } else { round(latency.value_at_quantile(0.999) as f64 / 1e3) }
         };
         object.insert("p999_before_us".into(), compute(&|second| second < fault_start));
         object.insert("p999_after_us".into(), compute(&|second| second >= fault_start));
         // Allows one more second for the delayed operations to finish.
         let fault_end = (fault.at_s + fault.took_ms / 1e3) as u64 + 1;
-        object
-            .insert("p999_during_us".into(), compute(&|second| (fault_start..=fault_end).contains(&second)));
+        object.insert("p999_during_us".into(), compute(&|second| (fault_start..=fault_end).contains(&second)));
         let unavailable = measurement.write_gaps.iter().map(|(from, to)| to - from);
         let unavailable: u64 = unavailable.filter(|gap| *gap > UNAVAILABLE_THRESHOLD).sum();
         object.insert("unavailable_ms".into(), round(unavailable as f64 / MILLI as f64));
@@ -224,11 +197,8 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     object.insert("invalid".into(), problems.invalid.into());
     object.insert("partial".into(), problems.partial.into());
     object.insert("behind".into(), problems.shortfalls.into());
-    let codes: Map<String, Value> = total
-        .error_codes
-        .iter()
-        .map(|(&code, &count)| (code_name(plan.target, code), count.into()))
-        .collect();
+    let codes: Map<String, Value> =
+        total.error_codes.iter().map(|(&code, &count)| (code_name(plan.target, code), count.into())).collect();
     object.insert("error_codes".into(), codes.into());
     object.insert("servers".into(), servers_json(measurement));
     object.insert("series".into(), series_json(measurement));
@@ -286,14 +256,9 @@ pub fn histogram_json(histogram: &Histogram<u64>) -> Map<String, Value> {
         let value = if histogram.is_empty() { Value::Null } else { round(nanos / 1e3) };
         object.insert(name.into(), value);
     };
-    for (name, quantile) in [
-        ("p50_us", 0.5),
-        ("p90_us", 0.9),
-        ("p99_us", 0.99),
-        ("p999_us", 0.999),
-        ("p9999_us", 0.9999),
-        ("max_us", 1.0),
-    ] {
+    for (name, quantile) in
+        [("p50_us", 0.5), ("p90_us", 0.9), ("p99_us", 0.99), ("p999_us", 0.999), ("p9999_us", 0.9999), ("max_us", 1.0)]
+    {
         put(name, histogram.value_at_quantile(quantile) as f64);
     }
     put("mean_us", histogram.mean());
@@ -369,8 +334,7 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     let mode = if plan.is_open_loop() {
         let rates: Vec<String> = plan.phases.iter().map(|phase| format!("{}/s", phase.rate)).collect();
         let rate = if rates.is_empty() { format!("{}/s", plan.rate) } else { rates.join(", then ") };
-        let ticks =
-            if plan.tick_us > 0 { format!(", sent every {} us", plan.tick_us) } else { String::new() };
+        let ticks = if plan.tick_us > 0 { format!(", sent every {} us", plan.tick_us) } else { String::new() };
         format!("open loop at {rate}{}{ticks}", if plan.poisson { ", Poisson" } else { "" })
     } else {
         "closed loop: latencies are service times".into()
@@ -463,9 +427,7 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
             metric("p999_after_us"),
             metric("unavailable_ms")
         );
-        for (label, duration_ms) in
-            [("all servers as before", fault.whole_after_ms), ("in sync", fault.in_sync_ms)]
-        {
+        for (label, duration_ms) in [("all servers as before", fault.whole_after_ms), ("in sync", fault.in_sync_ms)] {
             if let Some(duration_ms) = duration_ms {
                 let _ = writeln!(text, "{label} after {duration_ms:.0} ms");
             }

@@ -55,8 +55,7 @@ fn replace_path(text: &str, path: &str, name: &str) -> String {
     while let Some(offset) = rest.find(path) {
         let (before, after) = (&rest[..offset], &rest[offset + path.len()..]);
         output.push_str(before);
-        let starts_at_boundary =
-            !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
+        let starts_at_boundary = !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
         let ends_at_boundary = !after.bytes().next().is_some_and(is_name_byte);
         rest = after;
         match (starts_at_boundary && ends_at_boundary, after.strip_prefix('/')) {

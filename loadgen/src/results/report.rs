@@ -50,8 +50,7 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
                 stale_files.push(path.display().to_string());
             }
         } else {
-            let result =
-                path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
+            let result = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
             result.map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", path.display())))?;
             let is_page = |out: &PathBuf| path == out.join("index.html");
             if args.site.as_ref().map_or(path.extension().is_none_or(|kind| kind != "svg"), is_page) {
@@ -75,19 +74,14 @@ struct ReportFiles {
 
 impl ReportFiles {
     fn from_texts(texts: Vec<(PathBuf, String)>, read_errors: Vec<String>) -> ReportFiles {
-        ReportFiles {
-            files: texts.into_iter().map(|(path, text)| (path, text.into_bytes())).collect(),
-            read_errors,
-        }
+        ReportFiles { files: texts.into_iter().map(|(path, text)| (path, text.into_bytes())).collect(), read_errors }
     }
 }
 
 fn generate(dir: &Path) -> Result<ReportFiles, String> {
     let folder = folder::ResultsFolder::read(dir)?;
-    let mut files = vec![
-        (dir.join("README.md"), tables::readme(&folder)),
-        (dir.join("report.html"), page::html(&folder)),
-    ];
+    let mut files =
+        vec![(dir.join("README.md"), tables::readme(&folder)), (dir.join("report.html"), page::html(&folder))];
     files.extend(page::plots(&folder).into_iter().map(|(name, svg)| (dir.join("plots").join(name), svg)));
     Ok(ReportFiles::from_texts(files, folder.read_errors))
 }

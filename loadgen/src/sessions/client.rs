@@ -48,9 +48,7 @@ pub fn open_sessions(
             (next_ping_round, next) = (clock.now() + ping_interval, 0);
         }
         let end = clients.len().min(next + 2 * batch_size);
-        for client in
-            clients.get_mut(next..end).into_iter().flatten().filter(|_| next_ping_round > ping_interval)
-        {
+        for client in clients.get_mut(next..end).into_iter().flatten().filter(|_| next_ping_round > ping_interval) {
             client.read_ping_replies()?;
             client.ping()?;
         }

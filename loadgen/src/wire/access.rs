@@ -68,8 +68,7 @@ impl SecurityConfig {
         let takes_user = matches!(target, Protocol::Zk | Protocol::Etcd);
         let user = args.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
         let token = args.token.clone();
-        let token =
-            token.or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
+        let token = token.or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
         if user.is_some() && !takes_user {
             return Err(match target {
                 Protocol::Consul => "--user is for zk and etcd; Consul takes --token".into(),
@@ -98,8 +97,7 @@ impl TlsConfig {
         servers: &[(String, SocketAddr)],
     ) -> Result<TlsConfig, String> {
         let client_cert = args.tls_cert.as_deref().zip(args.tls_key.as_deref());
-        let no_alpn_config =
-            quorate_tls::client_config(ca, client_cert).map_err(|error| error.to_string())?;
+        let no_alpn_config = quorate_tls::client_config(ca, client_cert).map_err(|error| error.to_string())?;
         let mut config = ClientConfig::clone(&no_alpn_config);
         config.alpn_protocols = match target {
             Protocol::Etcd => vec![b"h2".to_vec()],
@@ -107,8 +105,7 @@ impl TlsConfig {
             Protocol::Zk | Protocol::Native | Protocol::Dns => Vec::new(),
         };
         let name = |text: &str| {
-            ServerName::try_from(text.to_string())
-                .map_err(|error| format!("{text} as a name for TLS: {error}"))
+            ServerName::try_from(text.to_string()).map_err(|error| format!("{text} as a name for TLS: {error}"))
         };
         let host = |text: &str| {
             let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
@@ -139,11 +136,6 @@ impl TlsConfig {
 /// Omits all secrets, so that they cannot appear in a panic message.
 impl fmt::Debug for SecurityConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Access {{ tls: {}, user: {} }}",
-            self.tls.is_some(),
-            self.user.is_some() || self.token.is_some()
-        )
+        write!(f, "Access {{ tls: {}, user: {} }}", self.tls.is_some(), self.user.is_some() || self.token.is_some())
     }
 }

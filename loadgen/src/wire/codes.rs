@@ -55,13 +55,10 @@ const GRPC_CODES: [&str; 16] = [
 
 pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
     match protocol {
-        Protocol::Zk => ZK_CODES
-            .iter()
-            .find(|(candidate, _)| *candidate == code)
-            .map(|(_, description)| (*description).into()),
-        Protocol::Etcd => {
-            GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into())
+        Protocol::Zk => {
+            ZK_CODES.iter().find(|(candidate, _)| *candidate == code).map(|(_, description)| (*description).into())
         }
+        Protocol::Etcd => GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into()),
         Protocol::Consul => Some(
             match code {
                 400 => "bad request",
@@ -85,9 +82,7 @@ pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
             }
             .into(),
         ),
-        Protocol::Native => {
-            ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string())
-        }
+        Protocol::Native => ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string()),
     }
 }
 

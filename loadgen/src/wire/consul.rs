@@ -9,9 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use agent::AgentConnection;
 
-use super::{
-    Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
-};
+use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of};
 use crate::types::ReadMode;
 
 /// The errors that an agent returns if the leader is unknown, is unreachable, or has lost its leadership.
@@ -209,9 +207,7 @@ mod tests {
         consul.handshake(&mut Vec::new());
         assert!(!consul.is_ready());
         let response = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
-        assert!(
-            consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err().0.contains("no Consul")
-        );
+        assert!(consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err().0.contains("no Consul"));
         let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n\"\"";
         assert!(consul.decode(response, &mut Vec::new(), &mut Vec::new()).is_ok() && consul.is_ready());
     }
@@ -228,8 +224,7 @@ mod tests {
             consul.spec = Arc::new(RequestSpec { records_history: false, ..(*consul.spec).clone() });
             consul.encode(&Op { kind: OpKind::Write, key: 7, stamp: 1 }, 0, &mut Vec::new());
             let length = message.len();
-            let response =
-                format!("HTTP/1.1 500 Internal Server Error\r\nContent-Length: {length}\r\n\r\n{message}");
+            let response = format!("HTTP/1.1 500 Internal Server Error\r\nContent-Length: {length}\r\n\r\n{message}");
             consul.decode(response.as_bytes(), &mut Vec::new(), &mut completions).expect("an answer");
             assert_eq!(completions[0].verdict, expected, "{message}");
         }
@@ -254,7 +249,8 @@ mod tests {
         for (tag, kind) in requests {
             consul.encode(&Op { kind, key: 1, stamp: 5 }, tag, &mut out);
         }
-        let json = r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","CreateIndex":9,"ModifyIndex":31}]"#;
+        let json =
+            r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","CreateIndex":9,"ModifyIndex":31}]"#;
         let (first, second) = json.split_at(20);
         let responses = format!(
             "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntrue\
@@ -270,10 +266,7 @@ mod tests {
             for (tag, kind) in requests {
                 partial_driver.encode(&Op { kind, key: 1, stamp: 5 }, tag, &mut out);
             }
-            assert!(
-                partial_driver.decode(&bytes[..split], &mut out, &mut Vec::new()).is_ok(),
-                "cut at {split}"
-            );
+            assert!(partial_driver.decode(&bytes[..split], &mut out, &mut Vec::new()).is_ok(), "cut at {split}");
         }
         assert_eq!(consul.decode(bytes, &mut out, &mut completions), Ok(bytes.len()));
         let outcomes: Vec<_> = completions

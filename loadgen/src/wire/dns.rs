@@ -71,8 +71,7 @@ impl Driver for DnsDriver {
             && let Some((response, tail)) = tail.split_at_checked(u16::from_be_bytes(*length).into())
         {
             rest = tail;
-            let Some(header) = response.first_chunk::<HEADER_LEN>().filter(|header| header[2] & 0x80 != 0)
-            else {
+            let Some(header) = response.first_chunk::<HEADER_LEN>().filter(|header| header[2] & 0x80 != 0) else {
                 return Err(DecodeError("the server does not answer as a DNS server does".into()));
             };
             let tag = usize::from(u16::from_be_bytes([header[0], header[1]]));
@@ -128,9 +127,8 @@ mod tests {
         dns.encode(&Op { kind: OpKind::Read, key: 0, stamp: 0 }, 3, &mut out);
         let expected = b"\0\x2f\0\x03\x01\0\0\x01\0\0\0\0\0\x01\x03web\x07service\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\0";
         assert_eq!(out, expected);
-        let response = |id: u8, flags: [u8; 2], count: u8| {
-            [0, 12, 0, id, flags[0], flags[1], 0, 1, 0, count, 0, 0, 0, 0]
-        };
+        let response =
+            |id: u8, flags: [u8; 2], count: u8| [0, 12, 0, id, flags[0], flags[1], 0, 1, 0, count, 0, 0, 0, 0];
         let input = [
             response(4, [0x81, 0x83], 0),
             response(0, [0x85, 0x80], 10),
@@ -141,8 +139,7 @@ mod tests {
         assert_eq!(dns.decode(&input[..20], &mut out, &mut completions), Ok(14));
         assert!(dns.is_ready() && completions.is_empty(), "the first was the greeting's");
         assert_eq!(dns.decode(&input[14..], &mut out, &mut completions), Ok(42));
-        let verdicts: Vec<_> =
-            completions.iter().map(|completions| (completions.tag, completions.verdict)).collect();
+        let verdicts: Vec<_> = completions.iter().map(|completions| (completions.tag, completions.verdict)).collect();
         assert_eq!(verdicts, [(0, Verdict::Ok), (1, Verdict::Failed(INCOMPLETE)), (2, Verdict::Failed(3))]);
         assert!(dns.decode(b"\0\x02ab", &mut out, &mut completions).is_err());
     }

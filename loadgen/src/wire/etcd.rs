@@ -98,12 +98,8 @@ impl Driver for EtcdDriver {
                         self.pending[tag as usize].message.extend_from_slice(bytes);
                     }
                 }
-                StreamEvent::Ended(stream, code) => {
-                    self.finish_call(stream, verdict_of(code), out, completions)
-                }
-                StreamEvent::Reset(stream, code) => {
-                    self.finish_call(stream, Verdict::Unknown(code), out, completions)
-                }
+                StreamEvent::Ended(stream, code) => self.finish_call(stream, verdict_of(code), out, completions),
+                StreamEvent::Reset(stream, code) => self.finish_call(stream, Verdict::Unknown(code), out, completions),
             }
         }
         Ok(input.len() - rest.len())
@@ -215,13 +211,7 @@ impl EtcdDriver {
         }
     }
 
-    fn finish_call(
-        &mut self,
-        stream: u32,
-        verdict: Verdict,
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) {
+    fn finish_call(&mut self, stream: u32, verdict: Verdict, out: &mut Vec<u8>, completions: &mut Vec<Completion>) {
         let Some((slot, tag)) = self.find_call(stream) else { return };
         self.streams[slot] = (0, 0);
         let call = &mut self.pending[tag as usize];
@@ -236,11 +226,8 @@ impl EtcdDriver {
                 return;
             }
         } else if verdict == Verdict::Ok && self.parses_responses {
-            (completion.revision, completion.stamp) =
-                parse_response(kind, call.message.get(5..).unwrap_or_default());
-            if let (OpKind::Create, Some(seen_revision)) =
-                (kind, self.spec.seen_revisions.get(call.rmw.key as usize))
-            {
+            (completion.revision, completion.stamp) = parse_response(kind, call.message.get(5..).unwrap_or_default());
+            if let (OpKind::Create, Some(seen_revision)) = (kind, self.spec.seen_revisions.get(call.rmw.key as usize)) {
                 seen_revision.fetch_max(completion.revision, Ordering::Relaxed);
             }
         }
@@ -251,9 +238,7 @@ impl EtcdDriver {
 fn verdict_of(code: i32) -> Verdict {
     match code {
         0 => Verdict::Ok,
-        CANCELLED | UNKNOWN | DEADLINE_EXCEEDED | INTERNAL | UNAVAILABLE | NO_STATUS => {
-            Verdict::Unknown(code)
-        }
+        CANCELLED | UNKNOWN | DEADLINE_EXCEEDED | INTERNAL | UNAVAILABLE | NO_STATUS => Verdict::Unknown(code),
         other => Verdict::Failed(other),
     }
 }

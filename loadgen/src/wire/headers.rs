@@ -70,8 +70,7 @@ impl HeaderEncoder {
         self.block.clear();
         // :method POST, :scheme http or https
         self.block.extend_from_slice(&[0x83, if self.is_tls { 0x87 } else { 0x86 }]);
-        let fields =
-            [path, HeaderField::Authority, HeaderField::ContentType, HeaderField::Te, HeaderField::Token];
+        let fields = [path, HeaderField::Authority, HeaderField::ContentType, HeaderField::Te, HeaderField::Token];
         for &field in if self.token.is_empty() { &fields[..4] } else { &fields } {
             if !self.uses_dynamic_table {
                 field.write(false, &self.token, &mut self.block);

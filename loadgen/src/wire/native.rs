@@ -8,17 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_protocol::ops::{
-    Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write,
-    reply_flag,
+    Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write, reply_flag,
 };
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{
     self, BODY_MAX, ErrorCode, HEADER_BYTES, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
 };
 
-use super::{
-    Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
-};
+use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of};
 use crate::types::ReadMode;
 
 /// A pre-encoded request frame, with the offsets at which keys, stamps and the revision are patched.
@@ -43,10 +40,7 @@ impl Connection {
     }
 
     /// Takes the next frame from `input`, skipping the handshake response and pongs.
-    pub fn next_frame<'a>(
-        &mut self,
-        input: &mut &'a [u8],
-    ) -> Result<Option<(wire::Header, &'a [u8])>, DecodeError> {
+    pub fn next_frame<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(wire::Header, &'a [u8])>, DecodeError> {
         loop {
             match wire::take_frame(input, BODY_MAX) {
                 Ok(ParseResult::Incomplete(_)) => return Ok(None),
@@ -151,11 +145,7 @@ impl Driver for NativeDriver {
             self.spec.push_key(op.key, &mut self.key);
             let limit = op.stamp as u32;
             let range = Range { key: self.key.clone(), end: vec![0], limit, ..Range::default() };
-            let kind = if self.spec.read_mode == ReadMode::Local {
-                RequestKind::ReadLocal
-            } else {
-                RequestKind::Read
-            };
+            let kind = if self.spec.read_mode == ReadMode::Local { RequestKind::ReadLocal } else { RequestKind::Read };
             return wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
         }
         let template = match op.kind {
@@ -224,8 +214,7 @@ impl NativeDriver {
         let mut completion = Completion { tag, verdict: Verdict::Ok, revision: 0, stamp: 0 };
         if header.kind == ResponseKind::Reply as u8 {
             let mut rest = body;
-            let reply =
-                Reply::decode(&mut rest).ok_or_else(|| DecodeError("a reply that does not parse".into()))?;
+            let reply = Reply::decode(&mut rest).ok_or_else(|| DecodeError("a reply that does not parse".into()))?;
             completion.revision = reply.revision;
             if reply.status != Status::Ok {
                 completion.verdict = Verdict::Failed(reply.status as i32);
@@ -245,8 +234,7 @@ impl NativeDriver {
                 seen_revision.fetch_max(reply.revision, Ordering::Relaxed);
             } else if kind.is_read() && self.spec.records_history {
                 // A history needs the revision of the key, not that of the realm.
-                let record =
-                    RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
+                let record = RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
                 completion.revision = record.map_or(0, |record| record.mod_revision);
                 completion.stamp = record.map_or(0, |record| stamp_of(record.value));
             }
@@ -270,8 +258,7 @@ impl NativeDriver {
     fn on_rmw(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> Option<u64> {
         let mut rmw = self.rmw_states[tag as usize];
         if !rmw.is_writing {
-            let record =
-                RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
+            let record = RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
             let (mut key, mut value) = (Vec::new(), Vec::new());
             self.spec.push_key(rmw.key, &mut key);
             self.spec.push_value(rmw.stamp, &mut value);
@@ -398,9 +385,7 @@ mod tests {
         driver(1, 100).encode(&Op { kind: OpKind::VerifyRead, key: 7, stamp: 0 }, 1, &mut out);
         let (header, body) = body(&out);
         assert_eq!(header.kind, RequestKind::Read as u8);
-        let ArchivedQuery::Range(range) = Query::open(body).expect("an archive") else {
-            panic!("not a range")
-        };
+        let ArchivedQuery::Range(range) = Query::open(body).expect("an archive") else { panic!("not a range") };
         assert_eq!(range.key.as_slice(), b"loadgen/k0007");
     }
 
@@ -418,9 +403,7 @@ mod tests {
         let parse_request = |out: &[u8]| {
             let write = Write::open(body(out).1).expect("an archive");
             let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
-            let ArchivedTarget::Mod(revision) = &txn.nodes[0].compares[0].target else {
-                panic!("no revision")
-            };
+            let ArchivedTarget::Mod(revision) = &txn.nodes[0].compares[0].target else { panic!("no revision") };
             let (ArchivedStep::Put(put), ArchivedStep::Range(get)) =
                 (&txn.nodes[0].then[0], &txn.nodes[0].otherwise[0])
             else {
@@ -469,23 +452,11 @@ mod tests {
         wire::put_frame_with(&mut input, ResponseKind::Reply as u8, 2, |body| {
             reply::write_status(body, Status::Ok, 77)
         });
-        wire::put_frame(
-            &mut input,
-            ResponseKind::Error as u8,
-            0,
-            &(ErrorCode::UnknownOutcome as u16).to_le_bytes(),
-        );
-        wire::put_frame(
-            &mut input,
-            ResponseKind::Error as u8,
-            1,
-            &(ErrorCode::Unconfirmed as u16).to_le_bytes(),
-        );
+        wire::put_frame(&mut input, ResponseKind::Error as u8, 0, &(ErrorCode::UnknownOutcome as u16).to_le_bytes());
+        wire::put_frame(&mut input, ResponseKind::Error as u8, 1, &(ErrorCode::Unconfirmed as u16).to_le_bytes());
         assert_eq!(native.decode(&input, &mut out, &mut completions), Ok(input.len()));
-        let outcomes: Vec<_> = completions
-            .iter()
-            .map(|completion| (completion.tag, completion.verdict, completion.revision))
-            .collect();
+        let outcomes: Vec<_> =
+            completions.iter().map(|completion| (completion.tag, completion.verdict, completion.revision)).collect();
         assert_eq!(
             outcomes,
             [

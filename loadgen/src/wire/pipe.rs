@@ -109,8 +109,7 @@ impl BufferedSocket {
 
     /// Reads from the socket once. If more input remains, level-triggered epoll reports the socket again.
     pub fn fill(&mut self) -> io::Result<FillResult> {
-        let min_space =
-            if self.is_datagram { PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX) } else { FREE_SPACE_MIN };
+        let min_space = if self.is_datagram { PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX) } else { FREE_SPACE_MIN };
         if self.read_pos == self.write_pos {
             self.read_pos = 0;
             self.write_pos = 0;

@@ -27,28 +27,15 @@ impl Poll {
     pub fn open() -> io::Result<Poll> {
         // The kernel may delay a thread's timers by 50 us to save wake-ups, which would delay intended starts.
         rustix::thread::set_current_timer_slack(NonZeroU64::new(1))?;
-        Ok(Poll {
-            epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-            events: Vec::with_capacity(EVENTS_MAX),
-        })
+        Ok(Poll { epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?, events: Vec::with_capacity(EVENTS_MAX) })
     }
 
     pub fn add(&self, socket: impl AsFd, token: usize, writable: bool) -> io::Result<()> {
-        Ok(epoll::add(
-            &self.epoll,
-            socket,
-            epoll::EventData::new_u64(token as u64),
-            interest_flags(writable),
-        )?)
+        Ok(epoll::add(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(writable))?)
     }
 
     pub fn modify(&self, socket: impl AsFd, token: usize, writable: bool) -> io::Result<()> {
-        Ok(epoll::modify(
-            &self.epoll,
-            socket,
-            epoll::EventData::new_u64(token as u64),
-            interest_flags(writable),
-        )?)
+        Ok(epoll::modify(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(writable))?)
     }
 
     /// Changes the registration so that only hang-ups and errors are reported.
@@ -59,8 +46,8 @@ impl Poll {
 
     /// Waits at most `timeout_ns` (forever when `None`) and appends the sockets that are ready.
     pub fn wait(&mut self, timeout_ns: Option<u64>, ready: &mut Vec<ReadyEvent>) -> io::Result<()> {
-        let timeout = timeout_ns
-            .map(|ns| Timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as _ });
+        let timeout =
+            timeout_ns.map(|ns| Timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as _ });
         self.events.clear();
         match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), timeout.as_ref()) {
             Ok(_) => {}

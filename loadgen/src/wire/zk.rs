@@ -5,8 +5,8 @@ pub mod session;
 use std::sync::Arc;
 
 use session::{
-    CREATE, CREATE2, GET_CHILDREN, GET_DATA, PERSISTENT, PING, Reply, SET_DATA, SYNC, Session, XID_PING,
-    begin_frame, end_frame, i32_at, i64_at, put_acl, put_bytes, put_i32,
+    CREATE, CREATE2, GET_CHILDREN, GET_DATA, PERSISTENT, PING, Reply, SET_DATA, SYNC, Session, XID_PING, begin_frame,
+    end_frame, i32_at, i64_at, put_acl, put_bytes, put_i32,
 };
 
 use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
@@ -119,8 +119,7 @@ impl Driver for ZkDriver {
             }
             OpKind::CompareAndSwap => unreachable!("the plan refuses it"),
             OpKind::Rmw => {
-                self.rmw_states[tag as usize] =
-                    RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
+                self.rmw_states[tag as usize] = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
                 self.begin_get_data(op.key, xid, out)
             }
         };
@@ -183,12 +182,7 @@ impl ZkDriver {
                 .ok_or_else(unexpected_reply)?;
             *remaining -= 1;
             if *remaining == 0 {
-                completions.push(Completion {
-                    tag,
-                    verdict: verdict_of(OpKind::Scan, err),
-                    revision: 0,
-                    stamp: 0,
-                });
+                completions.push(Completion { tag, verdict: verdict_of(OpKind::Scan, err), revision: 0, stamp: 0 });
             }
             return Ok(());
         }
@@ -198,8 +192,7 @@ impl ZkDriver {
         if kind == OpKind::Rmw {
             return self.on_rmw(xid, err, body, out, completions);
         }
-        let mut completion =
-            Completion { tag: xid as u32, verdict: verdict_of(kind, err), revision: 0, stamp: 0 };
+        let mut completion = Completion { tag: xid as u32, verdict: verdict_of(kind, err), revision: 0, stamp: 0 };
         if !self.failed_syncs.is_empty()
             && let Some(index) = self.failed_syncs.iter().position(|&failed_xid| failed_xid == xid)
         {
@@ -231,8 +224,7 @@ impl ZkDriver {
         let mut rmw = self.rmw_states[xid as usize];
         if err == 0 && !rmw.is_writing {
             let too_short = || DecodeError(format!("the body of a read has {} bytes, too few", body.len()));
-            let length =
-                body.first_chunk().map(|header| i32::from_be_bytes(*header)).ok_or_else(too_short)?;
+            let length = body.first_chunk().map(|header| i32::from_be_bytes(*header)).ok_or_else(too_short)?;
             let stat = body.get(4 + length.max(0) as usize..).filter(|stat| stat.len() >= STAT_LEN);
             let version = i32_at(stat.ok_or_else(too_short)?, VERSION_OFFSET);
             let frame = begin_frame(out, xid, SET_DATA);
@@ -254,16 +246,13 @@ impl ZkDriver {
     }
 
     fn read_body(&self, kind: OpKind, body: &[u8], completion: &mut Completion) -> Result<(), DecodeError> {
-        let too_short =
-            || DecodeError(format!("the body of a {kind:?} reply has {} bytes, too few", body.len()));
+        let too_short = || DecodeError(format!("the body of a {kind:?} reply has {} bytes, too few", body.len()));
         match kind {
             OpKind::CreateRoot | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {}
             OpKind::Write => completion.revision = mzxid(body.get(..STAT_LEN).ok_or_else(too_short)?),
             OpKind::Read | OpKind::VerifyRead | OpKind::Create => {
-                let length =
-                    body.first_chunk().map(|header| i32::from_be_bytes(*header)).ok_or_else(too_short)?;
-                let (data, stat) =
-                    body[4..].split_at_checked(length.max(0) as usize).ok_or_else(too_short)?;
+                let length = body.first_chunk().map(|header| i32::from_be_bytes(*header)).ok_or_else(too_short)?;
+                let (data, stat) = body[4..].split_at_checked(length.max(0) as usize).ok_or_else(too_short)?;
                 completion.revision = mzxid(stat.get(..STAT_LEN).ok_or_else(too_short)?);
                 if kind.is_read() {
                     completion.stamp = stamp_of(data);

@@ -86,8 +86,7 @@ impl Cluster {
 
     /// Splits `flags` into arguments and replaces placeholders such as RESTART with shell commands.
     pub fn expand_flags(&self, flags: &str) -> Vec<String> {
-        let (program, data_dir) =
-            (quorate_program().display().to_string(), self.data_dir().display().to_string());
+        let (program, data_dir) = (quorate_program().display().to_string(), self.data_dir().display().to_string());
         let restart = format!("{program} dev restart $LOADGEN_NODE --data {data_dir}");
         let command = |word: &str| match word {
             "RESTART" => restart.clone(),
@@ -137,10 +136,7 @@ impl Cluster {
                 .map(str::to_string)
                 .collect()
         };
-        self.admin_addresses()
-            .into_iter()
-            .map(|address| select_lines(http_get(address, "/metrics")))
-            .collect()
+        self.admin_addresses().into_iter().map(|address| select_lines(http_get(address, "/metrics"))).collect()
     }
 
     /// Restarts all dead nodes. For a running node, the command fails harmlessly.

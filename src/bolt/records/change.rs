@@ -129,10 +129,7 @@ mod tests {
     fn a_malformed_change_is_an_error() {
         let valid_key = Revision { main: 1, sub: 0 }.encode();
         assert!(Change::decode(&valid_key, b"").is_ok());
-        assert_eq!(
-            Change::decode(&valid_key, b"\x0a\x05k"),
-            Err("its value is not a valid KeyValue".to_owned())
-        );
+        assert_eq!(Change::decode(&valid_key, b"\x0a\x05k"), Err("its value is not a valid KeyValue".to_owned()));
         let negative = Revision { main: 1 << 63, sub: 0 }.encode();
         let bad_marker = [&valid_key[..], b"x"].concat();
         let double_marker = [&valid_key[..], b"tt"].concat();

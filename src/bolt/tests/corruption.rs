@@ -112,9 +112,8 @@ fn errors_describe_the_corruption() {
         Header { id, kind, count, overflow }.write(&mut bytes);
         bytes
     };
-    let assert_error = |page, offset, bytes: &[u8], expected: &str| {
-        assert_eq!(corruption_error(page, offset, bytes), expected)
-    };
+    let assert_error =
+        |page, offset, bytes: &[u8], expected: &str| assert_eq!(corruption_error(page, offset, bytes), expected);
     assert_error(3, 0, &header(4, LEAF_PAGE, 2, 0), "bucket a, page 3: its header has the wrong page number");
     assert_error(
         3,
@@ -142,12 +141,7 @@ fn errors_describe_the_corruption() {
         &header(3, LEAF_PAGE, 2, u32::MAX),
         "bucket a, page 3: its 4294967295 overflow pages extend beyond the last page",
     );
-    assert_error(
-        3,
-        0,
-        &header(3, LEAF_PAGE, 2, 1),
-        "bucket a, page 6: it refers to page 4, which is in use elsewhere",
-    );
+    assert_error(3, 0, &header(3, LEAF_PAGE, 2, 1), "bucket a, page 6: it refers to page 4, which is in use elsewhere");
     assert_error(3, 0, &header(3, BRANCH_PAGE, 2, 0), "bucket a, page 3: element 0 is malformed");
     assert_error(6, 0, &header(6, BRANCH_PAGE, 0, 0), "bucket a, page 6: it is a branch without elements");
     // Corrupt the lengths of the first key and its value.
@@ -158,25 +152,10 @@ fn errors_describe_the_corruption() {
     assert_error(3, HEADER_BYTES + 32 + 2001, &[1], "bucket a, page 3: key \\x01 is out of order");
     assert_error(6, HEADER_BYTES + 48 + 1, &[2], "bucket a, page 6: key \\x02 is out of order");
     // Corrupt a child pointer of the branch.
-    assert_error(
-        6,
-        HEADER_BYTES + 24,
-        &[3],
-        "bucket a, page 6: it refers to page 3, which is in use elsewhere",
-    );
-    assert_error(
-        6,
-        HEADER_BYTES + 24,
-        &[6],
-        "bucket a, page 6: it refers to page 6, which is in use elsewhere",
-    );
+    assert_error(6, HEADER_BYTES + 24, &[3], "bucket a, page 6: it refers to page 3, which is in use elsewhere");
+    assert_error(6, HEADER_BYTES + 24, &[6], "bucket a, page 6: it refers to page 6, which is in use elsewhere");
     assert_error(6, HEADER_BYTES + 24, &[0], "bucket a, page 6: it refers to page 0 of 9");
-    assert_error(
-        6,
-        HEADER_BYTES + 24,
-        &[0xff; 8],
-        "bucket a, page 6: it refers to page 18446744073709551615 of 9",
-    );
+    assert_error(6, HEADER_BYTES + 24, &[0xff; 8], "bucket a, page 6: it refers to page 18446744073709551615 of 9");
     // Clear the bucket flag of "b". Then point the root of "b" to a page of "a".
     assert_error(8, HEADER_BYTES + 16, &[0], "bucket (root), page 8: key b holds no bucket");
     assert_error(

@@ -167,10 +167,7 @@ fn users_and_leases_are_read_correctly() {
     assert_eq!(alarms.next_record(Alarm::decode).unwrap(), Some(alarm));
     let mut members = database.bucket(MEMBERS).unwrap().unwrap();
     let member = members.next_record(Member::decode).unwrap().unwrap();
-    assert_eq!(
-        (&member.name[..], &member.client_urls[..]),
-        ("default", &["http://127.0.0.1:32379".into()][..])
-    );
+    assert_eq!((&member.name[..], &member.client_urls[..]), ("default", &["http://127.0.0.1:32379".into()][..]));
 }
 
 /// The fixture has 1024-byte pages and nested buckets.

@@ -79,12 +79,7 @@ pub const TEMPLATES: &[RouteTemplate] = &[
     template("query", "<id>|<id>|<id>/execute|<word>/execute|<word>/explain", LIST_PARAMS, "@query"),
     template("event/", "<word>", EVENT_PARAMS, "<word>"),
     template("coordinate/", "<word>", &[("segment", "<word>")], "@coordinate"),
-    template(
-        "operator/",
-        "",
-        &[("id", "<id>|<number>"), ("address", "<word>"), ("cas", "<number>")],
-        "@autopilot",
-    ),
+    template("operator/", "", &[("id", "<id>|<number>"), ("address", "<word>"), ("cas", "<number>")], "@autopilot"),
     template("acl/token", "<id>|<id>|<id>/clone", ACL_PARAMS, "@token"),
     template("acl/polic", "<id>|<id>|name/<name>", &[], "@policy"),
     template("acl/role", "<id>|<id>|name/<name>", ACL_PARAMS, "@role"),

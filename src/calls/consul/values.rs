@@ -12,8 +12,7 @@ use serde_json::{Map, Value};
 
 use crate::Dictionary;
 
-static BODIES: LazyLock<Value> =
-    LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
+static BODIES: LazyLock<Value> = LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
 
 /// The id of the built-in management policy.
 const BUILT_IN_ID: &str = "00000000-0000-0000-0000-000000000001";
@@ -55,9 +54,9 @@ fn fill(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Value {
             let mut out = Map::new();
             for (name, field) in fields {
                 if name == "*" {
-                    out.extend(dict.list(rng, 2, |rng, dict| {
-                        (random_text("<name>", rng, dict), fill(field, rng, dict))
-                    }));
+                    out.extend(
+                        dict.list(rng, 2, |rng, dict| (random_text("<name>", rng, dict), fill(field, rng, dict))),
+                    );
                 } else if !name.ends_with('?') || rng.chance(dict.list_group.map_or(0.4, |_| 0.6)) {
                     out.insert(name.trim_end_matches('?').into(), fill(field, rng, dict));
                 }
@@ -80,8 +79,7 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         "word" => return pick_word(false, rng, dict).unwrap_or_default(),
         "id" => return pick_word(true, rng, dict).unwrap_or(BUILT_IN_ID.into()),
         "name" => {
-            return random_text("<word>", rng, dict)
-                .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+            return random_text("<word>", rng, dict).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
         }
         "number" => return dict.number(rng).to_string(),
         "base64" => return BASE64_STANDARD.encode(dict.text(rng)),
@@ -95,13 +93,9 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         "status" => "passing|passing|warning|critical",
         "verb" => "get|set|set|cas|delete|delete-cas",
         "resource" => "key|service|node|session|query|event|agent",
-        "rule" => {
-            r#"<resource> "<word>" { policy = "<access>" }|<resource>_prefix "<word>" { policy = "<access>" }"#
-        }
+        "rule" => r#"<resource> "<word>" { policy = "<access>" }|<resource>_prefix "<word>" { policy = "<access>" }"#,
         "access" => "read|write|deny",
-        "test" => {
-            "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|`<word>` in <collection>"
-        }
+        "test" => "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|`<word>` in <collection>",
         "field" => "Node|Node|ID|Name|Output|Service|ServiceName|Service.ID|Checks.Name",
         "collection" => "Tags|Meta|ServiceTags|Service.Tags",
         "atom" => r"<name>|.|\w|\d|\S|\pL|[a-z]|[^b]|\b|(?i)a|(<atom><repeat>)|(<atom><repeat><atom>)",
@@ -113,8 +107,7 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
 
 /// Picks a text from the dictionary: a UUID if `is_id` is set, and any other text otherwise.
 fn pick_word(is_id: bool, rng: &mut Rng, dict: &Dictionary) -> Option<String> {
-    let mut candidates =
-        dict.texts.iter().filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
+    let mut candidates = dict.texts.iter().filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
     let index = rng.below(candidates.clone().count().max(1) as u64);
     candidates.nth(index as usize).map(|text| String::from_utf8_lossy(text).into_owned())
 }

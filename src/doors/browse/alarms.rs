@@ -20,8 +20,7 @@ impl Alarms {
 
     pub fn problems(&self) -> Vec<(String, String)> {
         let (alarms, (bytes, quota)) = &*self.0.lock().expect("the lock is not poisoned");
-        let describe = |Alarm { kind, member }: &Alarm| {
-            match *kind {
+        let describe = |Alarm { kind, member }: &Alarm| match *kind {
             alarm::NO_SPACE => (
                 format!(
                     "Alarm NOSPACE: the keys take {} KiB of their quota of {}, so writes that add data are rejected.",
@@ -38,7 +37,6 @@ impl Alarms {
                  alarm disarm."
                     .to_owned(),
             ),
-        }
         };
         alarms.iter().map(describe).collect()
     }

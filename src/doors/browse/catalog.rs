@@ -24,8 +24,7 @@ pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) ->
     loop {
         // An instance's key starts with its service's name and a zero byte, so `\x01` skips to the next service.
         let start_key = if last.is_empty() { target.clone() } else { [&last[..], b"\x01"].concat() };
-        let Some((row_key, _)) = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key)).next()
-        else {
+        let Some((row_key, _)) = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key)).next() else {
             break;
         };
         let row_key = row_key.to_vec();

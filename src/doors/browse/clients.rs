@@ -62,9 +62,7 @@ pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
     };
     add("znodes", &scan.queues);
     add("keys", &key_lock_queues(&view.keys));
-    for (lock_key, _) in
-        view.catalog.table(TableId::SessionLocks).ascend(std::ops::Bound::Unbounded).take(ROWS_MAX)
-    {
+    for (lock_key, _) in view.catalog.table(TableId::SessionLocks).ascend(std::ops::Bound::Unbounded).take(ROWS_MAX) {
         let lock_key = lock_key.to_vec();
         if let Some((session, key)) = lock_key.split_first_chunk::<16>() {
             top.insert(0, ("entries", key.to_vec(), format_uuid(session)));
@@ -102,10 +100,8 @@ fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
 pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key_lock: bool) -> Value {
     let (mut queue, mut remaining) = (Vec::new(), VISITS_MAX);
     if is_key_lock {
-        let (prefix, params) = (
-            [target, &b"/"[..]].concat(),
-            RangeParams { revision: view.keys.revision(), ..RangeParams::default() },
-        );
+        let (prefix, params) =
+            ([target, &b"/"[..]].concat(), RangeParams { revision: view.keys.revision(), ..RangeParams::default() });
         view.keys.scan((&prefix, b"\0"), &params, &mut remaining, |record, _| {
             let name = record.key.strip_prefix(&prefix[..]);
             if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
@@ -116,9 +112,7 @@ pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key
     } else {
         view.tree.children(target, b"", |name, node| {
             let path = [target, &b"/"[..], name].concat();
-            if let (NodeKind::Ephemeral { session }, Some((_, sequence))) =
-                (node.kind(), parse_lock_path(&path))
-            {
+            if let (NodeKind::Ephemeral { session }, Some((_, sequence))) = (node.kind(), parse_lock_path(&path)) {
                 queue.push((sequence, session));
             }
             remaining -= 1;

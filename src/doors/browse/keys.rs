@@ -13,8 +13,7 @@ pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Val
     // Start right after the last key of the previous page.
     let start_key = if after.is_empty() { target.clone() } else { [after, &b"\0"[..]].concat() };
     let (mut rows, mut last, mut has_more) = (Vec::new(), Vec::new(), false);
-    let (mut visits, params) =
-        (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
+    let (mut visits, params) = (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
     let resume_key = keys.scan((&start_key, b"\0"), &params, &mut visits, |record, _| {
         let has_prefix = record.key.starts_with(target);
         has_more = has_prefix && rows.len() == ROWS_MAX;
@@ -60,9 +59,8 @@ pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> 
         rows.push(json!({ "revision": revision, "put": version }));
         true
     });
-    (!rows.is_empty()).then(
-        || json!({ "rows": rows, "next": has_more.then(|| last.to_string()), "compacted": keys.compacted() }),
-    )
+    (!rows.is_empty())
+        .then(|| json!({ "rows": rows, "next": has_more.then(|| last.to_string()), "compacted": keys.compacted() }))
 }
 
 fn record_row(record: &Record<'_>) -> Value {

@@ -46,10 +46,7 @@ mod tests {
         });
         let pod = json!({ "version": "v1", "kind": "Pod", "name": "web-0", "namespace": "shop" });
         assert_eq!(describe_object(&value), Some(pod));
-        assert_eq!(
-            (describe_object(b"{}"), describe_object(MAGIC), describe_object(b"")),
-            (None, None, None)
-        );
+        assert_eq!((describe_object(b"{}"), describe_object(MAGIC), describe_object(b"")), (None, None, None));
         // Truncated or corrupted input must not cause a panic.
         (0..value.len()).for_each(|end| drop(describe_object(&value[..end])));
         for index in 0..value.len() {

@@ -23,9 +23,7 @@ impl SessionRef {
     pub fn parse_session(id: &str) -> Option<SessionRef> {
         let digits: String = id.chars().filter(|c| *c != '-').collect();
         match id.len() {
-            36 => {
-                u128::from_str_radix(&digits, 16).ok().map(|id| SessionRef::ConsulSession(id.to_be_bytes()))
-            }
+            36 => u128::from_str_radix(&digits, 16).ok().map(|id| SessionRef::ConsulSession(id.to_be_bytes())),
             _ => u64::from_str_radix(id, 16).ok().map(SessionRef::ZkSession),
         }
     }
@@ -36,13 +34,11 @@ impl SessionRef {
 
     /// The command that ends this session or lease, and its payload.
     pub fn close_command(&self) -> (WriteHeader, Vec<u8>) {
-        let write =
-            |realm, kind| WriteHeader { realm, kind, feature: 0, principal: 0, session: 0, request: 0 };
+        let write = |realm, kind| WriteHeader { realm, kind, feature: 0, principal: 0, session: 0, request: 0 };
         match *self {
-            SessionRef::ZkSession(id) => (
-                WriteHeader { session: id, ..write(RealmId::Tree, tree::ops::kind::CLOSE_SESSION) },
-                Vec::new(),
-            ),
+            SessionRef::ZkSession(id) => {
+                (WriteHeader { session: id, ..write(RealmId::Tree, tree::ops::kind::CLOSE_SESSION) }, Vec::new())
+            }
             SessionRef::Lease(lease) => {
                 let write = WriteHeader { principal: ops::INTERNAL_USER, ..write(RealmId::Kv, ops::WRITE) };
                 (write, Op::Revoke { lease }.encode())

@@ -68,8 +68,7 @@ fn pagination_visits_every_item_once() {
     let node = records::Node { name: "n1", address: "10.0.0.1", ..Default::default() };
     Entry::Node(Verb::Set, node).write(&mut payload);
     for index in 0..ROWS_MAX + 10 {
-        let (id, name, key) =
-            (format!("{index:04}"), format!("Web-{:03}", index / 2), format!("a/{index:04}"));
+        let (id, name, key) = (format!("{index:04}"), format!("Web-{:03}", index / 2), format!("a/{index:04}"));
         let service = records::Service { id: &id, name: &name, tags: "[]", ..Default::default() };
         Entry::Service(Verb::Set, "n1", service).write(&mut payload);
         Entry::Key(Verb::Set, key.as_bytes(), Default::default()).write(&mut payload);
@@ -85,10 +84,7 @@ fn pagination_visits_every_item_once() {
     assert!(browser.take_view("", &mut request_id).is_some());
 
     let keys = collect_rows(&view, "keys", "k/", "key");
-    assert_eq!(
-        (keys.len(), &keys[0][..], &keys[2 * ROWS_MAX + 49][..]),
-        (2 * ROWS_MAX + 50, "k/0000", "k/\u{ff}\0")
-    );
+    assert_eq!((keys.len(), &keys[0][..], &keys[2 * ROWS_MAX + 49][..]), (2 * ROWS_MAX + 50, "k/0000", "k/\u{ff}\0"));
     assert!(keys.is_sorted() && collect_rows(&view, "keys", "k/01", "key").len() == 100);
     let item = view.render("key", "at=k%2f%FF%00").unwrap();
     assert_eq!((item["value"]["bytes"].as_str(), item["version"].as_u64()), (Some("7"), Some(1)));
@@ -149,8 +145,7 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
     }
     let mut payload = vec![0];
     Caller::write(None, &mut payload);
-    Entry::Node(Verb::Set, records::Node { name: "n1", address: "10.0.0.1", ..Default::default() })
-        .write(&mut payload);
+    Entry::Node(Verb::Set, records::Node { name: "n1", address: "10.0.0.1", ..Default::default() }).write(&mut payload);
     Entry::CreateSession([7; 16], records::Session { node: "n1", ..Default::default() }).write(&mut payload);
     apply(&mut machine, RealmId::Catalog, WRITE, &payload);
 
@@ -169,11 +164,9 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
     assert_eq!(rows(&page, ["id"]), [["1f"], ["2f"]]);
 
     let uuid = "07070707-0707-0707-0707-070707070707";
-    for session_ref in [
-        SessionRef::parse_session(&hex(first)),
-        SessionRef::parse_lease("1f"),
-        SessionRef::parse_session(uuid),
-    ] {
+    for session_ref in
+        [SessionRef::parse_session(&hex(first)), SessionRef::parse_lease("1f"), SessionRef::parse_session(uuid)]
+    {
         let (session_ref, mut request_id) = (session_ref.unwrap(), browser.request_view(""));
         observe(&browser, &machine);
         assert!(browser.take_view("", &mut request_id).unwrap().contains(&session_ref), "{session_ref}");
@@ -248,8 +241,7 @@ fn a_page_shortens_the_checks_of_an_instance() {
     let (mut machine, mut payload, output) = (Machine::new(), vec![0], "x".repeat(1000));
     apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &catalog::LEVEL.to_le_bytes());
     Caller::write(None, &mut payload);
-    Entry::Node(Verb::Set, records::Node { name: "n", address: "10.0.0.1", ..Default::default() })
-        .write(&mut payload);
+    Entry::Node(Verb::Set, records::Node { name: "n", address: "10.0.0.1", ..Default::default() }).write(&mut payload);
     let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };
     Entry::Service(Verb::Set, "n", service).write(&mut payload);
     for id in (0..50).map(|index| index.to_string()) {

@@ -63,9 +63,7 @@ fn acl_entry_json(entry: AclEntry<'_>) -> Value {
     if scheme == "digest" {
         id.truncate(id.find(':').unwrap_or(id.len()));
     }
-    let perms =
-        [(perm::CREATE, 'c'), (perm::DELETE, 'd'), (perm::READ, 'r'), (perm::WRITE, 'w'), (perm::ADMIN, 'a')];
-    let perms: String =
-        perms.iter().filter(|(perm, _)| entry.perms & perm != 0).map(|(_, letter)| letter).collect();
+    let perms = [(perm::CREATE, 'c'), (perm::DELETE, 'd'), (perm::READ, 'r'), (perm::WRITE, 'w'), (perm::ADMIN, 'a')];
+    let perms: String = perms.iter().filter(|(perm, _)| entry.perms & perm != 0).map(|(_, letter)| letter).collect();
     json!({ "scheme": scheme, "id": id, "perms": perms })
 }

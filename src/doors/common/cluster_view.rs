@@ -37,9 +37,7 @@ impl LiveStatus {
     /// Publishes which access control is in use. It writes only changes, because the doors read these values for every request.
     pub fn publish_access_control(&self, machine: &Machine) {
         let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
-        for (shared, value) in
-            [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())]
-        {
+        for (shared, value) in [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())] {
             if shared.read() != value {
                 shared.set(value);
             }
@@ -55,10 +53,6 @@ impl ClusterView {
 
     /// The time since the last contact with a leader, which indicates how stale this node's state may be.
     pub fn time_since_leader_contact(&self, now: Nanos) -> Nanos {
-        if self.leader == Some(self.node_id) {
-            Nanos(0)
-        } else {
-            now.since(Nanos(self.live.leader_contact_at.read()))
-        }
+        if self.leader == Some(self.node_id) { Nanos(0) } else { now.since(Nanos(self.live.leader_contact_at.read())) }
     }
 }

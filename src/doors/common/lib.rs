@@ -53,9 +53,7 @@ use quorate_realms::kv::ReadView;
 use quorate_realms::tree;
 use quorate_state::RealmId;
 pub use revoked::{RevokedViews, WeakView};
-pub use server::{
-    Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic, Worker,
-};
+pub use server::{Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic, Worker};
 pub use usage::Usage;
 pub use window::ReadWindow;
 
@@ -194,13 +192,7 @@ pub trait Door {
     fn on_outcome(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>);
 
     /// Handles the result of the read that carried `token`. Not called for closed connections.
-    fn on_read_result(
-        &mut self,
-        session: &mut Self::Session,
-        cx: &mut Cx<'_>,
-        token: u64,
-        result: ReadResult<'_>,
-    );
+    fn on_read_result(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>);
 
     /// Called at the time set by `Cx::set_alarm`.
     fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>);

@@ -119,9 +119,7 @@ mod tests {
         let mut out = Vec::new();
         while let Some(chunk) = link.next_chunk() {
             assert!(
-                !chunk.is_empty()
-                    && chunk.len() < CHUNK_BYTES + 1000
-                    && chunk.capacity() <= 2 * (CHUNK_BYTES + 1000)
+                !chunk.is_empty() && chunk.len() < CHUNK_BYTES + 1000 && chunk.capacity() <= 2 * (CHUNK_BYTES + 1000)
             );
             out.extend(chunk);
         }

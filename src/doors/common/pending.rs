@@ -230,13 +230,7 @@ impl<'a> Cx<'a> {
     }
 
     /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with the result.
-    pub fn read(
-        &mut self,
-        realm: RealmId,
-        consistency: Consistency,
-        token: u64,
-        query: impl FnOnce(&mut Vec<u8>),
-    ) {
+    pub fn read(&mut self, realm: RealmId, consistency: Consistency, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let requester = Requester { conn: self.conn, token, started_at: self.now, consistency };
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
     }
@@ -244,19 +238,14 @@ impl<'a> Cx<'a> {
     /// Issues a local read that runs between the write with sequence number `write` and the edge's next write. If `write` is 0,
     /// the read runs on the current state. It never observes a write that this edge issues later.
     pub fn read_after(&mut self, realm: RealmId, write: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
-        let requester =
-            Requester { conn: self.conn, token, started_at: self.now, consistency: Consistency::Local };
+        let requester = Requester { conn: self.conn, token, started_at: self.now, consistency: Consistency::Local };
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write, query));
     }
 
     /// Requests a membership change or a leadership transfer from the leader. The result arrives as `ReadResult::MemberChange`.
     pub fn change_members(&mut self, change: MemberChange, token: u64) {
-        let requester = Requester {
-            conn: self.conn,
-            token,
-            started_at: self.now,
-            consistency: Consistency::Linearizable,
-        };
+        let requester =
+            Requester { conn: self.conn, token, started_at: self.now, consistency: Consistency::Linearizable };
         let tag = self.pending.allocate_read(requester);
         self.link.read_window.on_read(0);
         self.pending.member_changes.push((tag, change));
@@ -285,12 +274,7 @@ impl<'a> Cx<'a> {
     }
 
     /// Sends a datagram at the end of the turn. `write` must only append to the vector.
-    pub fn send_datagram(
-        &mut self,
-        listener: Listener,
-        to: impl Into<Endpoints>,
-        write: impl FnOnce(&mut Vec<u8>),
-    ) {
+    pub fn send_datagram(&mut self, listener: Listener, to: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         let batches = &mut self.pending.datagrams;
         let existing = batches.iter().position(|(name, _)| *name == listener);
         let index = existing.unwrap_or_else(|| {
@@ -518,12 +502,7 @@ impl PendingRequests {
         self.issued_count += 1;
         if self.first_free == NO_SLOT {
             let index = self.read_slots.len() as u64;
-            self.read_slots.push(ReadSlot {
-                generation: 0,
-                next_free: NO_SLOT,
-                bytes: 0,
-                requester: Some(requester),
-            });
+            self.read_slots.push(ReadSlot { generation: 0, next_free: NO_SLOT, bytes: 0, requester: Some(requester) });
             return index;
         }
         let index = self.first_free;
@@ -582,8 +561,7 @@ mod tests {
         assert_eq!(cx.write(&PUT, 71, |_| {}), 2);
         let (first, command_count, bytes) = pending.take_commands(Vec::new());
         assert_eq!((first, command_count), (1, 2));
-        let commands: Vec<_> =
-            Command::decode_all(&bytes).map(|c| (c.envelope.sequence, c.payload.to_vec())).collect();
+        let commands: Vec<_> = Command::decode_all(&bytes).map(|c| (c.envelope.sequence, c.payload.to_vec())).collect();
         assert_eq!(commands, [(1, b"abc".to_vec()), (2, vec![])]);
         assert_eq!(pending.complete_write(1), (conn, 70, Nanos(0)));
         assert_eq!(pending.oldest_sequence(), 2);
@@ -595,8 +573,7 @@ mod tests {
     fn read_tag_completes_only_once() {
         let mut pending = pending(RequestLimits::default());
         let conn = ConnId { slot: 1, generation: 0 };
-        let requester =
-            |token| Requester { conn, token, started_at: Nanos(3), consistency: Consistency::Local };
+        let requester = |token| Requester { conn, token, started_at: Nanos(3), consistency: Consistency::Local };
         let first = pending.allocate_read(requester(9));
         assert_eq!(pending.complete_read(first), Some(requester(9)));
         let second = pending.allocate_read(requester(10));

@@ -10,11 +10,8 @@ impl Cx<'_> {
     /// node that lags never rejects a permitted write.
     pub fn precheck(&mut self, write: &WriteHeader, token: u64, payload: &[u8]) {
         let WriteHeader { realm, kind, principal, session, request, .. } = *write;
-        let envelope =
-            Envelope { realm: realm as u8, kind, principal, session, request, ..Envelope::default() };
+        let envelope = Envelope { realm: realm as u8, kind, principal, session, request, ..Envelope::default() };
         let command = Command { envelope, payload };
-        self.read(RealmId::Core, Consistency::Linearizable, token, |out| {
-            precheck::write_query(&command, out)
-        });
+        self.read(RealmId::Core, Consistency::Linearizable, token, |out| precheck::write_query(&command, out));
     }
 }

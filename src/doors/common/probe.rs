@@ -134,15 +134,11 @@ impl AddressPolicy {
     pub fn allows(&self, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
         let is_local = match ip {
-            IpAddr::V4(ip) => {
-                ip.is_loopback() || ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0
-            }
+            IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
             IpAddr::V6(ip) => ip.is_loopback() || ip.is_unspecified() || ip.is_unicast_link_local(),
         };
         self.allows_all
-            || !is_local
-                && !ip.is_multicast()
-                && (self.nets.is_empty() || self.nets.iter().any(|net| net.contains(ip)))
+            || !is_local && !ip.is_multicast() && (self.nets.is_empty() || self.nets.iter().any(|net| net.contains(ip)))
     }
 }
 
@@ -172,8 +168,7 @@ impl std::str::FromStr for Cidr {
         let (network, prefix_len) = text.split_once('/').unwrap_or((text, ""));
         let network: IpAddr = network.parse().map_err(|_| invalid())?;
         let max = if network.is_ipv4() { 32 } else { 128 };
-        let prefix_len =
-            if prefix_len.is_empty() { max } else { prefix_len.parse().map_err(|_| invalid())? };
+        let prefix_len = if prefix_len.is_empty() { max } else { prefix_len.parse().map_err(|_| invalid())? };
         if prefix_len > max { Err(invalid()) } else { Ok(Cidr { network, prefix_len }) }
     }
 }

@@ -28,10 +28,7 @@ pub trait Server: Sized + Send + Sync + 'static {
     const PAGE_PREFIX: Option<&'static str> = None;
 
     /// Validates the arguments and returns the listen addresses and the configuration. Has no side effects.
-    fn validate(
-        args: &Self::Args,
-        node: &NodeSettings<'_>,
-    ) -> Result<(ListenAddresses, Self::Config), ConfigError>;
+    fn validate(args: &Self::Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Self::Config), ConfigError>;
 
     /// Creates the server when the node starts.
     fn open(config: &Self::Config, host: &Host) -> Result<Self, ConfigError>;

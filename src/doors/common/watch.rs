@@ -63,13 +63,7 @@ pub trait Watcher: Sized {
     fn encode(event: &Record<'_>, previous: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
 
     /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is the current revision, if it was read.
-    fn send_created(
-        &mut self,
-        cx: &mut Cx<'_>,
-        watch_id: u64,
-        next_revision: u64,
-        current_revision: Option<u64>,
-    );
+    fn send_created(&mut self, cx: &mut Cx<'_>, watch_id: u64, next_revision: u64, current_revision: Option<u64>);
 
     /// Sends the events of one revision.
     fn send_events(&mut self, cx: &mut Cx<'_>, watch_id: u64, revision: u64, events: Events<'_>);
@@ -158,9 +152,7 @@ impl WatchSet {
     }
 
     pub fn bytes(&self) -> usize {
-        self.bytes
-            + self.entries.capacity() * size_of::<(u64, Handle)>()
-            + self.suspended.capacity() * size_of::<u64>()
+        self.bytes + self.entries.capacity() * size_of::<(u64, Handle)>() + self.suspended.capacity() * size_of::<u64>()
     }
 
     /// The watch's position in `entries`, or the position at which to insert it.
@@ -234,8 +226,7 @@ impl Watches {
         let flags = if request.with_previous { ops::flag::PREV_KV } else { 0 };
         let (key, end) = (request.key.to_vec(), request.end.to_vec());
         let query =
-            ops::Query::HistoryQuery(ops::HistoryQuery { key, end, flags, ..ops::HistoryQuery::default() })
-                .encode();
+            ops::Query::HistoryQuery(ops::HistoryQuery { key, end, flags, ..ops::HistoryQuery::default() }).encode();
         cx.user = request.user;
         cx.read(RealmId::Kv, consistency, TOKEN_BIT | REVISION_READ_BIT | watch_id, |out| {
             out.extend_from_slice(&query)
@@ -419,8 +410,7 @@ impl Watches {
         watch.send_created(session, cx, None);
         session.send_history(cx, watch.watch_id, &page);
         // Never move a watch back before its start revision, which may be in the future.
-        (watch.next_revision, watch.sub_revision) =
-            (watch.next_revision.max(page.next_revision), page.sub_revision);
+        (watch.next_revision, watch.sub_revision) = (watch.next_revision.max(page.next_revision), page.sub_revision);
         self.advance(session, cx, handle, revision);
         Ok(())
     }
@@ -436,8 +426,7 @@ impl Watches {
         let mut rest = &changes[self.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
             let has_events = group.event_count != ops::EVENTS_OMITTED;
-            let mut visited =
-                if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
+            let mut visited = if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
             if !has_events || visited > MATCHES_MAX {
                 visited += self.ranges.len();
                 let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
@@ -538,12 +527,7 @@ impl Watches {
                 (watch.state, watch.next_revision, watch.sub_revision) = (WatchState::Suspended, revision, 0);
                 return session.watch_set().suspend(cx, watch.watch_id);
             }
-            session.send_events(
-                cx,
-                watch.watch_id,
-                revision,
-                Events::new(watch_hits, events, watch.with_previous),
-            );
+            session.send_events(cx, watch.watch_id, revision, Events::new(watch_hits, events, watch.with_previous));
             watch.next_revision = revision + 1;
         });
     }

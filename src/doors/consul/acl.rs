@@ -27,18 +27,10 @@ fn kind_name(kind: AclKind) -> &'static str {
 }
 
 /// Writes an ACL record as JSON. `names` holds the names of its linked policies and roles, encoded as in `OpResult::Grant`.
-pub fn put_record(
-    out: &mut Vec<u8>,
-    kind: AclKind,
-    id: &Id,
-    grant: &Grant<'_>,
-    names: &[u8],
-    include_secret: bool,
-) {
+pub fn put_record(out: &mut Vec<u8>, kind: AclKind, id: &Id, grant: &Grant<'_>, names: &[u8], include_secret: bool) {
     let mut object = ObjectWriter::begin(out);
     let secret = if include_secret { grant.name } else { REDACTED };
-    let [id_field, name_field] =
-        if kind == AclKind::Token { ["AccessorID", "SecretID"] } else { ["ID", "Name"] };
+    let [id_field, name_field] = if kind == AclKind::Token { ["AccessorID", "SecretID"] } else { ["ID", "Name"] };
     if kind != AclKind::AuthMethod {
         object.text(id_field, &format_uuid(id));
     }
@@ -79,13 +71,7 @@ pub fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress
 }
 
 /// Lists the policies, roles or tokens that match the parameters `policy`, `role`, `authmethod` and `servicename`.
-fn list(
-    kind: AclKind,
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+fn list(kind: AclKind, request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     ready!(block_on(request, state, reply));
     let param = |name| request.param(name).filter(|value| !value.is_empty());
     let has_link = |name, ids: &[u8]| {
@@ -98,9 +84,7 @@ fn list(
             && param("authmethod").is_none_or(|name| belongs_to_method(grant, &name))
             && service.as_deref().is_none_or(|name| {
                 let identities = parse_fields(grant.body).remove("ServiceIdentities").unwrap_or_default();
-                identities
-                    .as_array()
-                    .is_some_and(|items| items.iter().any(|identity| identity["ServiceName"] == name))
+                identities.as_array().is_some_and(|items| items.iter().any(|identity| identity["ServiceName"] == name))
             })
     };
     let include_secret = context.can_read_secrets();
@@ -118,14 +102,7 @@ fn list(
             body = Value::from(items).to_string();
         }
         let listed_body = if body.is_empty() { grant.body } else { &body[1..body.len() - 1] };
-        put_record(
-            out,
-            kind,
-            &id,
-            &Grant { body: listed_body, ..grant },
-            &state.linked_names(&grant),
-            include_secret,
-        );
+        put_record(out, kind, &id, &Grant { body: listed_body, ..grant }, &state.linked_names(&grant), include_secret);
     });
     Ok(Progress::Done)
 }
@@ -140,12 +117,7 @@ pub fn list_tokens(request: &Request, context: &Context<'_>, state: &State, repl
     list(AclKind::Token, request, context, state, reply)
 }
 
-pub fn list_policies(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn list_policies(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     list(AclKind::Policy, request, context, state, reply)
 }
 
@@ -161,8 +133,7 @@ fn read_record(
     state: &State,
     reply: &mut Reply,
 ) -> ReadResult {
-    let name =
-        request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?;
+    let name = request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?;
     ready!(block_on(request, state, reply));
     let id = match name.strip_prefix("name/").filter(|_| kind != AclKind::Token) {
         Some(name) => state.grant_id_by_name(kind, name),
@@ -182,17 +153,14 @@ fn read_record(
 
 /// Appends the extra fields of a token that `?expanded` requests.
 fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: &Grant<'_>) {
-    let roles: Vec<_> =
-        token.role_ids().filter_map(|id| Some((*id, state.grant(AclKind::Role, id)?))).collect();
+    let roles: Vec<_> = token.role_ids().filter_map(|id| Some((*id, state.grant(AclKind::Role, id)?))).collect();
     let mut policies: Vec<&Id> = roles.iter().flat_map(|(_, role)| role.policy_ids()).collect();
     policies.extend(token.policy_ids());
     policies.sort();
     policies.dedup();
     let policies = policies.into_iter().filter_map(|id| Some((*id, state.grant(AclKind::Policy, id)?)));
     let put_all = |out: &mut Vec<u8>, kind, items: Vec<(Id, Grant<'_>)>| {
-        put_list(out, items, |out, (id, grant)| {
-            put_record(out, kind, &id, &grant, &state.linked_names(&grant), false)
-        });
+        put_list(out, items, |out, (id, grant)| put_record(out, kind, &id, &grant, &state.linked_names(&grant), false));
     };
     out.extend_from_slice(b",\"ExpandedPolicies\":");
     put_all(out, AclKind::Policy, policies.collect());
@@ -259,16 +227,12 @@ pub fn parse_request(request: &Request, kind: AclKind) -> Result<(Value, Option<
     let object = match serde_json::from_slice(&request.body) {
         Ok(object @ Value::Object(_)) => object,
         Ok(_) => {
-            return Err(ApiError::new(
-                400,
-                format!("{title} decoding failed: the body is not a JSON object"),
-            ));
+            return Err(ApiError::new(400, format!("{title} decoding failed: the body is not a JSON object")));
         }
         Err(error) => return Err(ApiError::new(400, format!("{title} decoding failed: {error}"))),
     };
     let id_field = if kind == AclKind::Token { "AccessorID" } else { "ID" };
-    let body_id =
-        schema::text(object.as_object().expect("the value is an object"), id_field).map_err(server_error)?;
+    let body_id = schema::text(object.as_object().expect("the value is an object"), id_field).map_err(server_error)?;
     let path = String::from_utf8_lossy(request.key());
     if path.is_empty() {
         return match kind {
@@ -289,11 +253,7 @@ pub fn parse_request(request: &Request, kind: AclKind) -> Result<(Value, Option<
 }
 
 /// Responds with the created or updated record.
-pub fn respond_with_record(
-    _: &Request,
-    applied: &ApplyResult<'_>,
-    reply: &mut Reply,
-) -> Result<(), ApiError> {
+pub fn respond_with_record(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     applied.check("")?;
     match OpResult::take(&mut FieldReader(applied.body)) {
         Some(OpResult::Grant(kind, id, grant, names)) if applied.succeeded => {
@@ -305,13 +265,10 @@ pub fn respond_with_record(
 }
 
 fn check_name(kind: AclKind, name: &str) -> Result<(), &'static str> {
-    let is_valid =
-        |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let is_valid = |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     match (kind, name.split_once('/')) {
         (AclKind::Policy, _) if name.len() > 128 => Err("The maximum length is 128 characters"),
-        (AclKind::Policy, Some(("" | "builtin", _))) => {
-            Err("Names cannot be prefixed with '/' or 'builtin/'")
-        }
+        (AclKind::Policy, Some(("" | "builtin", _))) => Err("Names cannot be prefixed with '/' or 'builtin/'"),
         (AclKind::Policy, Some((first, second))) if is_valid(first) && is_valid(second) => Ok(()),
         (_, None) if is_valid(name) && name.len() <= 256 => Ok(()),
         (AclKind::Policy, _) => Err("Only alphanumeric characters, a single '/', '-' and '_' are allowed"),
@@ -342,16 +299,13 @@ fn put_policy_or_role(
     }
     let is_same_name = old.is_some_and(|old| old.name == name);
     if !is_same_name {
-        check_name(kind, name)
-            .map_err(|error| server_error(format!("Invalid {title}: invalid Name. {error}")))?;
+        check_name(kind, name).map_err(|error| server_error(format!("Invalid {title}: invalid Name. {error}")))?;
     }
     if !is_same_name && state.grant_id_by_name(kind, name).is_some() {
         return Err(server_error(format!("Invalid {title}: A {title} with Name {name:?} already exists")));
     }
     let (schema, rules, policies) = match kind {
-        AclKind::Policy => {
-            (schema::POLICY, compile(schema::text(fields, "Rules").map_err(server_error)?), Vec::new())
-        }
+        AclKind::Policy => (schema::POLICY, compile(schema::text(fields, "Rules").map_err(server_error)?), Vec::new()),
         _ => {
             let policies = resolve_links(state, AclKind::Policy, &object, "Policies")?;
             (schema::ROLE, identity_rules(fields, "role", context.datacenter()), policies)
@@ -363,9 +317,7 @@ fn put_policy_or_role(
     }
     // The ids of built-in records are zero except for the last byte.
     if id.is_some_and(|id| id[..15] == [0; 15]) && old.is_some_and(|old| old.rules != rules) {
-        return Err(server_error(format!(
-            "Changing the Rules for the builtin {name} policy is not permitted"
-        )));
+        return Err(server_error(format!("Changing the Rules for the builtin {name} policy is not permitted")));
     }
     let body = hashed_body(schema, &object, &[name.as_bytes(), &policies]).map_err(server_error)?;
     let grant = Grant { name, rules: &rules, policies: &policies, body: &body, ..Grant::default() };

@@ -62,23 +62,18 @@ pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &
 /// With `is_wan`, the member's name includes its datacenter.
 fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: &State, is_wan: bool) {
     let id = host::member_uuid(context.cluster_view.cluster, member.node);
-    let (default_name, (address, port)) =
-        (host::default_node_name(member.node), host::split_address(&member.address));
+    let (default_name, (address, port)) = (host::default_node_name(member.node), host::split_address(&member.address));
     let registered = context.member_node(member.node, state);
     let node = registered.unwrap_or(Node { name: &default_name, address: &address, ..Node::default() });
     let has_left = host::has_left(state, node.name);
-    let status = match member.node == context.cluster_view.node_id || state.server_timer(node.name).is_some()
-    {
+    let status = match member.node == context.cluster_view.node_id || state.server_timer(node.name).is_some() {
         true if has_left => LEAVING,
         true => ALIVE,
         false if has_left || registered.is_none() => LEFT,
         false => FAILED,
     };
     let mut object = ObjectWriter::begin(out);
-    object.text(
-        "Name",
-        &if is_wan { format!("{}.{}", node.name, context.datacenter()) } else { node.name.into() },
-    );
+    object.text("Name", &if is_wan { format!("{}.{}", node.name, context.datacenter()) } else { node.name.into() });
     object.text("Addr", node.address);
     object.number("Port", port.into());
     let mut tags = ObjectWriter::begin(object.field("Tags"));
@@ -115,11 +110,7 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
 
 pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent_host(request, state)?;
-    let node = state.node(&host.name).unwrap_or(Node {
-        name: &host.name,
-        address: &host.address,
-        ..Node::default()
-    });
+    let node = state.node(&host.name).unwrap_or(Node { name: &host.name, address: &host.address, ..Node::default() });
     let mut object = ObjectWriter::begin(&mut reply.body);
     let mut config = ObjectWriter::begin(object.field("Config"));
     config.text("Datacenter", context.datacenter());
@@ -133,8 +124,7 @@ pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply:
     config.end();
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` fails without this field.
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
-    let local_member =
-        context.cluster_view.members.iter().find(|member| member.node == context.cluster_view.node_id);
+    let local_member = context.cluster_view.members.iter().find(|member| member.node == context.cluster_view.node_id);
     match local_member.filter(|_| host.is_local) {
         Some(local_member) => put_member(object.field("Member"), context, local_member, state, false),
         None => put_client_member(object.field("Member"), context, &node, state),
@@ -174,9 +164,7 @@ fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, 
 
 pub fn version(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let mut object = ObjectWriter::begin(&mut reply.body);
-    for (name, value) in
-        [("SHA", ""), ("BuildDate", "1970-01-01T00:00:01Z"), ("HumanVersion", VERSION), ("FIPS", "")]
-    {
+    for (name, value) in [("SHA", ""), ("BuildDate", "1970-01-01T00:00:01Z"), ("HumanVersion", VERSION), ("FIPS", "")] {
         object.text(name, value);
     }
     object.end();
@@ -193,8 +181,7 @@ pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
 pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     let text = String::from_utf8_lossy(request.key());
     let (target_host, _) = host::split_address(&text);
-    if context.cluster_view.members.iter().any(|member| host::split_address(&member.address).0 == target_host)
-    {
+    if context.cluster_view.members.iter().any(|member| host::split_address(&member.address).0 == target_host) {
         return Ok(Progress::Done);
     }
     let text = format!(
@@ -233,9 +220,10 @@ pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops:
     let Some(node) = state.node(name) else {
         return Err(ApiError::new(500, format!("agent: No node found with name '{name}'")));
     };
-    let is_server = context.cluster_view.members.iter().any(|member| {
-        context.member_node(member.node, state).is_some_and(|server_node| server_node.name == node.name)
-    });
+    let is_server =
+        context.cluster_view.members.iter().any(|member| {
+            context.member_node(member.node, state).is_some_and(|server_node| server_node.name == node.name)
+        });
     let is_reachable = match is_server {
         true => state.server_timer(node.name).is_some(),
         false => state.check(node.name, SERF_CHECK_ID).is_none_or(|check| check.status != "critical"),
@@ -255,11 +243,9 @@ pub fn parse_token_update(kind: &[u8], body: &[u8]) -> Result<(&'static str, Str
     let kind = match kind {
         b"default" | b"acl_token" => "default",
         b"agent" | b"acl_agent_token" => "agent",
-        b"agent_recovery"
-        | b"agent_master"
-        | b"acl_agent_master_token"
-        | b"replication"
-        | b"acl_replication_token" => "unused",
+        b"agent_recovery" | b"agent_master" | b"acl_agent_master_token" | b"replication" | b"acl_replication_token" => {
+            "unused"
+        }
         other => {
             return Err(ApiError::new(404, format!("Token {:?} is unknown", String::from_utf8_lossy(other))));
         }

@@ -35,11 +35,7 @@ pub fn find_method<'a>(state: &'a State, name: &str) -> Option<Grant<'a>> {
 }
 
 /// The tokens or binding rules that belong to an auth method.
-pub fn grants_of_method<'a>(
-    state: &'a State,
-    kind: AclKind,
-    method: &'a str,
-) -> impl Iterator<Item = (Id, Grant<'a>)> {
+pub fn grants_of_method<'a>(state: &'a State, kind: AclKind, method: &'a str) -> impl Iterator<Item = (Id, Grant<'a>)> {
     state.grants(kind).filter(move |(_, grant)| belongs_to_method(grant, method))
 }
 
@@ -55,15 +51,10 @@ pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
 
 fn parse(request: &Request, context: &Context<'_>) -> Result<Map<String, Value>, ApiError> {
     if context.cluster_view.level < LOGIN_LEVEL {
-        return Err(server_error(
-            "a member runs a release that does not support auth methods; upgrade all of them",
-        ));
+        return Err(server_error("a member runs a release that does not support auth methods; upgrade all of them"));
     }
     if request.body.len() > BODY_MAX {
-        return Err(ApiError::new(
-            413,
-            format!("an auth method or a binding rule may have {BODY_MAX} bytes"),
-        ));
+        return Err(ApiError::new(413, format!("an auth method or a binding rule may have {BODY_MAX} bytes")));
     }
     decode(&request.body)
 }
@@ -79,8 +70,7 @@ pub fn put_method(request: &Request, context: &Context<'_>, state: &State, ops: 
     };
     let is_valid_name =
         name.len() <= 128 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    let ttl_s =
-        schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl_s| ttl_s.0 / 1_000_000_000);
+    let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl_s| ttl_s.0 / 1_000_000_000);
     let error = match text("Type")? {
         _ if name.is_empty() => "no Name is set".into(),
         _ if !is_valid_name => "invalid Name. Only alphanumeric characters, '-' and '_' are allowed".into(),
@@ -93,12 +83,7 @@ pub fn put_method(request: &Request, context: &Context<'_>, state: &State, ops: 
     }
     let body = schema::normalize(schema::AUTH_METHOD, &object).map_err(server_error)?;
     let verb = if find_method(state, name).is_some() { Verb::Set } else { Verb::Cas };
-    ops.push(&Op::Grant(
-        verb,
-        AclKind::AuthMethod,
-        method_id(name),
-        Grant { name, body: &body, ..Grant::default() },
-    ));
+    ops.push(&Op::Grant(verb, AclKind::AuthMethod, method_id(name), Grant { name, body: &body, ..Grant::default() }));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
@@ -151,8 +136,8 @@ pub fn put_rule(request: &Request, context: &Context<'_>, state: &State, ops: &m
         }
     };
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
-    let auth_method = find_method(state, name)
-        .ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
+    let auth_method =
+        find_method(state, name).ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
     let validation = Verifier::new(&parse_fields(auth_method.body))
         .and_then(|verifier| BindingRule::new(&object)?.validate(&verifier));
     validation.map_err(|error| server_error(format!("Invalid Binding Rule: {error}")))?;
@@ -178,13 +163,7 @@ pub fn delete_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut 
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn read_record(
-    kind: AclKind,
-    id: Option<Id>,
-    request: &Request,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+fn read_record(kind: AclKind, id: Option<Id>, request: &Request, state: &State, reply: &mut Reply) -> ReadResult {
     ready!(block_on(request, state, reply));
     let entry = id.and_then(|id| Some((id, state.grant(kind, &id)?)));
     let (id, grant) = entry.ok_or(ApiError::new(404, ACL_NOT_FOUND))?;
@@ -227,11 +206,8 @@ pub fn list_methods(request: &Request, _: &Context<'_>, state: &State, reply: &m
 pub fn list_rules(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     ready!(block_on(request, state, reply));
     let method = request.param("authmethod").unwrap_or_default();
-    let records = state
-        .grants(AclKind::BindingRule)
-        .filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));
-    put_list(&mut reply.body, records, |out, (id, rule)| {
-        put_record(out, AclKind::BindingRule, &id, &rule, &[], false)
-    });
+    let records =
+        state.grants(AclKind::BindingRule).filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));
+    put_list(&mut reply.body, records, |out, (id, rule)| put_record(out, AclKind::BindingRule, &id, &rule, &[], false));
     Ok(Progress::Done)
 }

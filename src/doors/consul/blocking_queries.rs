@@ -165,12 +165,8 @@ impl BlockingQueries {
     pub fn release(&mut self, group_id: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&group_id) else { return Vec::new() };
         let is_newer = |seen_index: u64| index.is_none_or(|index| index > seen_index);
-        let released = group
-            .waiters
-            .iter()
-            .filter(|(_, seen_index)| is_newer(**seen_index))
-            .map(|(conn, _)| *conn)
-            .collect();
+        let released =
+            group.waiters.iter().filter(|(_, seen_index)| is_newer(**seen_index)).map(|(conn, _)| *conn).collect();
         group.waiters.retain(|_, seen_index| !is_newer(*seen_index));
         if group.waiters.is_empty() {
             self.remove(group_id);
@@ -207,8 +203,7 @@ mod tests {
             should_close: false,
             is_http10: false,
         };
-        let request =
-            Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find).unwrap();
+        let request = Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find).unwrap();
         let mut change = Vec::new();
         Notification::Key(b"a").write(&mut change);
         let mut queries = BlockingQueries::default();

@@ -57,18 +57,11 @@ pub fn matches_tags(request: &Request, service: &Service<'_>) -> bool {
         return true;
     }
     let tags = lowercase_tags(service);
-    request
-        .param_values("tag")
-        .filter(|tag| !tag.is_empty())
-        .all(|tag| tags.contains(&tag.to_ascii_lowercase()))
+    request.param_values("tag").filter(|tag| !tag.is_empty()).all(|tag| tags.contains(&tag.to_ascii_lowercase()))
 }
 
 pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(reply.block_on(
-        request,
-        state.topic_index(Topic::Nodes),
-        &[Notification::Topic(Topic::Nodes as u8)]
-    ));
+    ready!(reply.block_on(request, state.topic_index(Topic::Nodes), &[Notification::Topic(Topic::Nodes as u8)]));
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::NODE, &source, |rows, _, record| {
@@ -134,8 +127,7 @@ fn find_node<'a>(
     let name = request.required_name("Missing node name")?;
     let node = state.node(name).or_else(|| state.node_by_id(name));
     let stored_name = node.map_or(name, |node| node.name);
-    let progress =
-        reply.block_on(request, state.node_index(stored_name), &[Notification::Node(&key(&[stored_name]))]);
+    let progress = reply.block_on(request, state.node_index(stored_name), &[Notification::Node(&key(&[stored_name]))]);
     Ok((progress, node.filter(|node| context.can_read(Resource::Node, node.name))))
 }
 
@@ -151,18 +143,12 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     head.extend_from_slice(b",\"Services\":{");
     let source = ListSource::by_names(state, TableId::Services, &[node.name]);
     reply.list_enclosed(request, filter_fields::SERVICE, &source, (&head, b"}}"), |rows, _, record| {
-        let service =
-            Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
+        let service = Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
         service.iter().for_each(|service| rows.add_named(service.id, |out| put_service(out, service)));
     })
 }
 
-pub fn node_services(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn node_services(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let (progress, node) = find_node(request, context, state, reply)?;
     ready!(progress);
     let Some(node) = node else {
@@ -176,8 +162,7 @@ pub fn node_services(
     let source = ListSource::by_names(state, TableId::Services, &[node.name]);
     let tail: &[u8] = if has_services { b"]}" } else { b"}" };
     reply.list_enclosed(request, filter_fields::SERVICE, &source, (&head, tail), |rows, _, record| {
-        let service =
-            Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
+        let service = Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
         service.iter().for_each(|service| rows.add(|out| put_service(out, service)));
     })
 }
@@ -243,23 +228,12 @@ pub fn register_skipping_node_update(
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn push_node_op(
-    verb: Verb,
-    object: &mut Map<String, Value>,
-    datacenter: &str,
-    ops: &mut Ops,
-) -> Result<(), ApiError> {
+fn push_node_op(verb: Verb, object: &mut Map<String, Value>, datacenter: &str, ops: &mut Ops) -> Result<(), ApiError> {
     object.entry("Datacenter").or_insert(datacenter.into());
     object.insert("Meta".into(), schema::get(object, "NodeMeta").clone());
     let text = |name| schema::text(object, name).map_err(decode_error);
     let body = schema::node_body(object).map_err(decode_error)?;
-    let node = Node {
-        name: text("Node")?,
-        id: text("ID")?,
-        address: text("Address")?,
-        body: &body,
-        ..Node::default()
-    };
+    let node = Node { name: text("Node")?, id: text("ID")?, address: text("Address")?, body: &body, ..Node::default() };
     ops.push(&Op::Node(verb, node));
     Ok(())
 }

@@ -39,33 +39,25 @@ fn parse_public_key(pem: &str) -> Option<Vec<u8>> {
 
 /// Formats a claim that is a string, a number or a boolean.
 fn format_scalar(claim: &Value) -> Option<String> {
-    claim
-        .as_str()
-        .map(Into::into)
-        .or_else(|| (claim.is_number() || claim.is_boolean()).then(|| claim.to_string()))
+    claim.as_str().map(Into::into).or_else(|| (claim.is_number() || claim.is_boolean()).then(|| claim.to_string()))
 }
 
 impl Verifier {
     pub fn new(method: &Map<String, Value>) -> Result<Verifier, String> {
         let config = schema::get(method, "Config").as_object().ok_or("Config is missing")?;
         let list = |name| {
-            string_list(config, name)
-                .map(|items| items.into_iter().flatten().map(str::to_owned).collect::<Vec<_>>())
+            string_list(config, name).map(|items| items.into_iter().flatten().map(str::to_owned).collect::<Vec<_>>())
         };
         if !text(config, "JWKSURL")?.is_empty() || !text(config, "OIDCDiscoveryURL")?.is_empty() {
             return Err("this server does not fetch keys; put them into JWTValidationPubKeys".into());
         }
-        let keys: Option<Vec<_>> =
-            list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
+        let keys: Option<Vec<_>> = list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
         let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
-        let keys = keys.ok_or(format!(
-            "JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"
-        ))?;
+        let keys =
+            keys.ok_or(format!("JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"))?;
         let algorithms =
             Some(list("JWTSupportedAlgs")?).filter(|items| !items.is_empty()).unwrap_or(vec!["RS256".into()]);
-        if let Some(name) =
-            algorithms.iter().find(|name| !ALGORITHMS.iter().any(|(supported, _)| supported == name))
-        {
+        if let Some(name) = algorithms.iter().find(|name| !ALGORITHMS.iter().any(|(supported, _)| supported == name)) {
             return Err(format!("Invalid supported algorithm: {name}"));
         }
         let mappings = |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
@@ -93,10 +85,8 @@ impl Verifier {
 
     /// Returns the mapped claims of a valid token.
     pub fn verify(&self, token: &str, now_ms: u64) -> Result<Value, String> {
-        let token =
-            Token::parse(token.trim().as_bytes()).ok_or("error parsing token: it is not a JSON Web Token")?;
-        if !self.algorithms.contains(&token.algorithm) || !self.keys.iter().any(|key| token.is_signed_by(key))
-        {
+        let token = Token::parse(token.trim().as_bytes()).ok_or("error parsing token: it is not a JSON Web Token")?;
+        if !self.algorithms.contains(&token.algorithm) || !self.keys.iter().any(|key| token.is_signed_by(key)) {
             return Err("no known key successfully validated the token signature".into());
         }
         self.validate(&token.claims, now_ms as f64 / 1000.0)
@@ -118,9 +108,7 @@ impl Verifier {
         // A token with an `aud` claim is valid only if the claim matches a bound audience.
         let has_no_audience = self.audiences.is_empty() && audiences.peek().is_none();
         match () {
-            () if !self.issuer.is_empty() && claims["iss"] != self.issuer => {
-                Err("invalid issuer claim (iss)")
-            }
+            () if !self.issuer.is_empty() && claims["iss"] != self.issuer => Err("invalid issuer claim (iss)"),
             () if now + skew < not_before.max(issued_at.unwrap_or(0.0)) => Err("token not valid yet (nbf)"),
             () if now - skew > expires_at => Err("token is expired (exp)"),
             () if has_no_audience
@@ -135,25 +123,19 @@ impl Verifier {
     /// Applies the claim mappings. A mapping selects a claim by key or by JSON pointer. A missing claim maps to an empty value.
     fn map_claims(&self, claims: &Value) -> Result<Value, String> {
         let find = |name: &str| {
-            if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }
-                .filter(|claim| !claim.is_null())
+            if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }.filter(|claim| !claim.is_null())
         };
         let conversion_error = |name: &str| format!("error converting claim '{name}' to string");
         let mut mapped = json!({"value": {}, "list": {}});
         for (name, target) in &self.claim_mappings {
-            let value = find(name)
-                .map_or(Some(String::new()), format_scalar)
-                .ok_or_else(|| conversion_error(name))?;
+            let value = find(name).map_or(Some(String::new()), format_scalar).ok_or_else(|| conversion_error(name))?;
             mapped["value"][target.as_str().unwrap_or_default()] = value.into();
         }
         for (name, target) in &self.list_claim_mappings {
-            let items = find(name)
-                .map_or(&[][..], |claim| claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice));
-            let items: Vec<String> = items
-                .iter()
-                .map(format_scalar)
-                .collect::<Option<_>>()
-                .ok_or_else(|| conversion_error(name))?;
+            let items =
+                find(name).map_or(&[][..], |claim| claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice));
+            let items: Vec<String> =
+                items.iter().map(format_scalar).collect::<Option<_>>().ok_or_else(|| conversion_error(name))?;
             mapped["list"][target.as_str().unwrap_or_default()] = items.into();
         }
         Ok(mapped)
@@ -170,8 +152,7 @@ pub struct BindingRule<'a> {
 
 impl<'a> BindingRule<'a> {
     pub fn new(rule: &'a Map<String, Value>) -> Result<BindingRule<'a>, String> {
-        let (selector, kind, name) =
-            (text(rule, "Selector")?, text(rule, "BindType")?, text(rule, "BindName")?);
+        let (selector, kind, name) = (text(rule, "Selector")?, text(rule, "BindType")?, text(rule, "BindName")?);
         let selector = (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
         let selector = selector.map_err(|error| format!("Selector is invalid: {error}"))?;
         match kind {
@@ -203,15 +184,14 @@ impl<'a> BindingRule<'a> {
             let substitution = part.split_once('}').and_then(|(variable, rest)| {
                 Some((mapped["value"].get(variable.trim().strip_prefix("value.")?)?.as_str()?, rest))
             });
-            let (value, rest) = substitution
-                .ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
+            let (value, rest) =
+                substitution.ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
             name.extend([&value.to_ascii_lowercase(), rest]);
             if name.len() > 256 {
                 break;
             }
         }
-        let is_valid =
-            is_valid_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() });
+        let is_valid = is_valid_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() });
         if is_valid {
             Ok(name)
         } else {

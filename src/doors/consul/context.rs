@@ -30,14 +30,9 @@ impl<'a> Context<'a> {
             AclMode::Off => return Ok(self),
             acl_mode => acl_mode == AclMode::Allow,
         };
-        let id =
-            if token.is_empty() { Some(ANONYMOUS) } else { state.grant_id_by_name(AclKind::Token, token) };
+        let id = if token.is_empty() { Some(ANONYMOUS) } else { state.grant_id_by_name(AclKind::Token, token) };
         let caller = Some(Caller { token: id.ok_or(ApiError::new(403, ACL_NOT_FOUND))?, default_allow });
-        Ok(Context {
-            caller,
-            authorizer: state.authorizer(caller).map_err(|error| ApiError::new(403, error))?,
-            ..self
-        })
+        Ok(Context { caller, authorizer: state.authorizer(caller).map_err(|error| ApiError::new(403, error))?, ..self })
     }
 
     /// Whether the caller may read the named resource. A denial is recorded, so that the response can report hidden rows.
@@ -47,17 +42,11 @@ impl<'a> Context<'a> {
 
     /// Like `can_read`, for a node and one of its services. With an empty `service`, only the node is checked.
     pub fn can_read_instance(&self, node: &str, service: &str) -> bool {
-        self.can_read(Resource::Node, node)
-            && (service.is_empty() || self.can_read(Resource::Service, service))
+        self.can_read(Resource::Node, node) && (service.is_empty() || self.can_read(Resource::Service, service))
     }
 
     /// Fails with 403 unless the caller has this access to the named resource.
-    pub fn require(
-        &self,
-        resource: Resource,
-        access: Access,
-        name: impl AsRef<[u8]>,
-    ) -> Result<(), ApiError> {
+    pub fn require(&self, resource: Resource, access: Access, name: impl AsRef<[u8]>) -> Result<(), ApiError> {
         self.authorizer.require(resource, access, name.as_ref()).map_err(|error| ApiError::new(403, error))
     }
 

@@ -33,8 +33,7 @@ impl Point {
     fn parse(coord: &Map<String, Value>) -> Option<Point> {
         let number = |name| schema::get(coord, name).as_f64().unwrap_or(0.0);
         let vec = schema::get(coord, "Vec").as_array()?.iter().map(Value::as_f64).collect::<Option<_>>()?;
-        let point =
-            Point { vec, error: number("Error"), adjustment: number("Adjustment"), height: number("Height") };
+        let point = Point { vec, error: number("Error"), adjustment: number("Adjustment"), height: number("Height") };
         (point.vec.len() == DIMENSIONS).then_some(point)
     }
 
@@ -97,11 +96,7 @@ pub fn sort_by_distance(
 }
 
 fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
-    reply.block_on(
-        request,
-        state.topic_index(Topic::Coordinates),
-        &[Notification::Topic(Topic::Coordinates as u8)],
-    )
+    reply.block_on(request, state.topic_index(Topic::Coordinates), &[Notification::Topic(Topic::Coordinates as u8)])
 }
 
 fn write_json(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
@@ -119,9 +114,8 @@ fn is_default_segment(request: &Request) -> bool {
 pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     ready!(block_on(request, state, reply));
     reply.list(request, &[], &ListSource::by_names(state, TableId::Coordinates, &[]), |rows, _, record| {
-        let coordinate = Coordinate::open(record).filter(|coordinate| {
-            is_default_segment(request) && context.can_read(Resource::Node, coordinate.node)
-        });
+        let coordinate = Coordinate::open(record)
+            .filter(|coordinate| is_default_segment(request) && context.can_read(Resource::Node, coordinate.node));
         coordinate.iter().for_each(|coordinate| rows.add(|out| write_json(out, coordinate)));
     })
 }
@@ -131,9 +125,7 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     context.require(Resource::Node, Access::ToRead, state.stored_name(name))?;
     ready!(block_on(request, state, reply));
     match state.coordinate(name).filter(|_| is_default_segment(request)) {
-        Some(coordinate) => {
-            put_list(&mut reply.body, [coordinate], |out, coordinate| write_json(out, &coordinate))
-        }
+        Some(coordinate) => put_list(&mut reply.body, [coordinate], |out, coordinate| write_json(out, &coordinate)),
         None => reply.status = 404,
     }
     Ok(Progress::Done)
@@ -159,8 +151,8 @@ pub fn update(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult 
 
 /// Appends the operation that updates a node's coordinate.
 pub fn put_coordinate(object: &Map<String, Value>, ops: &mut Ops) -> Result<(), ApiError> {
-    let node = schema::text(object, "Node")
-        .map_err(|error| ApiError::new(400, format!("Request decode failed: {error}")))?;
+    let node =
+        schema::text(object, "Node").map_err(|error| ApiError::new(400, format!("Request decode failed: {error}")))?;
     let point = schema::get(object, "Coord").as_object().and_then(Point::parse);
     let point = point.ok_or_else(|| ApiError::new(500, "incompatible coordinate"))?;
     let mut body = br#""Segment":"","Coord":"#.to_vec();

@@ -41,10 +41,7 @@ const FILTER_BYTES: usize = 32 << 10;
 impl ListCursor {
     pub fn memory_bytes(&self) -> usize {
         let filter = self.filter.as_ref().map_or(0, |filter| (1 + filter.cost) * FILTER_BYTES);
-        self.next_key.len()
-            + self.ops.capacity()
-            + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES
-            + filter
+        self.next_key.len() + self.ops.capacity() + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES + filter
     }
 }
 

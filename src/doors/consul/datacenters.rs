@@ -61,8 +61,7 @@ impl Default for Datacenters {
 
 /// Validates a datacenter's name, and returns it in lower case.
 pub fn parse_name(text: &str) -> Result<String, String> {
-    let is_valid =
-        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     is_valid
         .then(|| text.to_ascii_lowercase())
         .ok_or_else(|| format!("{text:?} is not a name of letters, digits, - and _"))
@@ -75,10 +74,7 @@ pub fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), Str
         _ => (text, Some(default_port)),
     };
     let port = port.filter(|_| !host.is_empty() && !host.contains([' ', '/', '=']));
-    Ok((
-        host.trim_matches(['[', ']']).into(),
-        port.ok_or_else(|| format!("{text:?} is neither HOST nor HOST:PORT"))?,
-    ))
+    Ok((host.trim_matches(['[', ']']).into(), port.ok_or_else(|| format!("{text:?} is neither HOST nor HOST:PORT"))?))
 }
 
 /// A request for one datacenter.
@@ -140,8 +136,7 @@ impl Datacenters {
                 Some(address) => host_and_port(address, 8501)?,
                 None => host_and_port(address.trim_start_matches("http://"), 8500)?,
             };
-            let server =
-                Endpoint { host, port, is_udp: false, tls: https_address.map(|_| TlsOptions::default()) };
+            let server = Endpoint { host, port, is_udp: false, tls: https_address.map(|_| TlsOptions::default()) };
             match remotes.iter_mut().find(|remote| remote.name == name) {
                 Some(remote) => remote.servers.push(server),
                 None if name == local_name => {}
@@ -152,11 +147,7 @@ impl Datacenters {
                 }),
             }
         }
-        Ok(Datacenters {
-            local_name,
-            remotes: remotes.into_iter().map(Arc::new).collect(),
-            ..Datacenters::default()
-        })
+        Ok(Datacenters { local_name, remotes: remotes.into_iter().map(Arc::new).collect(), ..Datacenters::default() })
     }
 
     /// The names of the remote datacenters, in configuration order.
@@ -172,15 +163,12 @@ impl Datacenters {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Option<Call> {
-        let datacenter =
-            self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(datacenter))?.clone();
+        let datacenter = self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(datacenter))?.clone();
         let mut bytes =
-            format!("{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", datacenter.name)
-                .into_bytes();
+            format!("{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", datacenter.name).into_bytes();
         put_header(&mut bytes, FORWARDED_HEADER, self.local_name.as_bytes());
         // A token may come from a decoded parameter, so it could contain a line break.
-        for (name, value) in
-            headers.iter().filter(|(_, value)| !value.is_empty() && !value.contains(char::is_control))
+        for (name, value) in headers.iter().filter(|(_, value)| !value.is_empty() && !value.contains(char::is_control))
         {
             put_header(&mut bytes, name, value.as_bytes());
         }
@@ -267,11 +255,7 @@ impl CallRunner {
         (response.take_body(&mut input, RESPONSE_MAX).ok()? == BodyStatus::Complete).then_some(())?;
         let mut headers = Vec::new();
         response.headers().put_end_to_end(&mut headers, &[]);
-        let json = self
-            .calls
-            .validator
-            .and_then(|_| serde_json::from_slice(&response.body).ok())
-            .unwrap_or_default();
+        let json = self.calls.validator.and_then(|_| serde_json::from_slice(&response.body).ok()).unwrap_or_default();
         Some(RemoteResponse {
             status: response.status,
             headers,
@@ -297,24 +281,19 @@ impl ProbeProtocol for CallRunner {
             }
             Event::Received(bytes) => {
                 let copies = if self.calls.validator.is_some() { JSON_COPIES } else { RESPONSE_COPIES };
-                if self.input.len() > RESPONSE_MAX
-                    || !self.charge.grow_to(copies * (self.input.len() + bytes.len()))
-                {
+                if self.input.len() > RESPONSE_MAX || !self.charge.grow_to(copies * (self.input.len() + bytes.len())) {
                     return self.next_call();
                 }
                 self.input.extend_from_slice(bytes);
                 Step::Receive
             }
             Event::TimedOut => {
-                let idle_time =
-                    *self.idle_time.insert(self.idle_time.unwrap_or_default().plus(POLL_INTERVAL));
+                let idle_time = *self.idle_time.insert(self.idle_time.unwrap_or_default().plus(POLL_INTERVAL));
                 if idle_time < self.calls.timeout { Step::Receive } else { self.next_server() }
             }
             Event::Closed | Event::Failed { .. } | Event::Exited(..) => match self.parse() {
                 None => self.next_server(),
-                Some(response)
-                    if self.calls.validator.is_some_and(|validator| !validator(&response.json)) =>
-                {
+                Some(response) if self.calls.validator.is_some_and(|validator| !validator(&response.json)) => {
                     self.next_call()
                 }
                 response => {

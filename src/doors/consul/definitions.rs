@@ -53,11 +53,7 @@ fn is_set(value: &Value) -> bool {
 /// Whether a check's headers are small enough. A name counts once for each of its values.
 pub fn headers_fit(headers: &Value) -> bool {
     let bytes = headers.as_object().into_iter().flatten().flat_map(|(name, values)| {
-        values
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
+        values.as_array().into_iter().flatten().map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
     });
     bytes.sum::<usize>() <= HEADERS_MAX
 }
@@ -84,9 +80,7 @@ impl CheckDefinition {
     pub fn parse(object: &Map<String, Value>) -> Result<CheckDefinition, String> {
         let duration = |name| {
             let value = schema::get(object, name);
-            parse_duration(value)
-                .map(|duration| duration.0)
-                .ok_or_else(|| format!("time: invalid duration {value}"))
+            parse_duration(value).map(|duration| duration.0).ok_or_else(|| format!("time: invalid duration {value}"))
         };
         let (interval, timeout, ttl) = (duration("Interval")?, duration("Timeout")?, duration("TTL")?);
         let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
@@ -120,11 +114,7 @@ impl CheckDefinition {
             interval: Nanos(interval),
             timeout: Nanos(timeout),
             ttl,
-            deregister_after: if deregister_after == 0 {
-                0
-            } else {
-                deregister_after.max(DEREGISTER_AFTER_MIN)
-            },
+            deregister_after: if deregister_after == 0 { 0 } else { deregister_after.max(DEREGISTER_AFTER_MIN) },
             probe: match kind {
                 "ttl" | "docker" | "os_service" => String::new(),
                 _ => probe_settings(object, kind, interval)?,
@@ -183,8 +173,7 @@ mod tests {
     fn parses_check_kinds_and_rejects_invalid_definitions() {
         let ttl = parse(r#"{"ttl":"10s","deregister_critical_service_after":"5s"}"#).unwrap();
         assert_eq!((ttl.kind, ttl.ttl, ttl.deregister_after), ("ttl", 10_000_000_000, 60_000_000_000));
-        let http =
-            parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
+        let http = parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
         let probe = r#""Kind":"http","Interval":"1s","Timeout":"2s","HTTP":"http://a","H2PingUseTLS":true"#;
         assert_eq!((http.kind, &http.probe[..]), ("http", probe));
         let docker = parse(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();

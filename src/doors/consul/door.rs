@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::{
-    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
-    SessionAccess, TlsMode, Usage,
+    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
+    TlsMode, Usage,
 };
 use quorate_realms::catalog as realm;
 use quorate_realms::catalog::ops::{ABORT_RESTORE, STAGE_RESTORE};
@@ -21,16 +21,15 @@ use crate::edge::EdgeState;
 use crate::error::{ApiError, LEADERSHIP_LOST};
 use crate::long_response::LongResponse;
 use crate::ops::{
-    self, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION,
-    TOKEN_RENEWALS, catalog_write,
+    self, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS,
+    catalog_write,
 };
 use crate::probes::Maintainer;
 use crate::progress::Progress;
 use crate::reply::NodeStatus;
 use crate::session::Session;
 
-const TOO_MANY_CONNECTIONS: &str =
-    "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
+const TOO_MANY_CONNECTIONS: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// The maximum size of a response that is encoded once and shared by a group of identical blocking queries.
 const SHARED_MAX: usize = 4 << 20;
@@ -86,9 +85,7 @@ impl Consul {
         loop {
             while let Some(Delivery { group, result, mut recipients }) = self.delivery.take() {
                 let Some(conn) = recipients.pop() else { break };
-                sessions.with_session(conn, |session, cx| {
-                    session.on_group_result(&mut self.edge, cx, group, &result)
-                });
+                sessions.with_session(conn, |session, cx| session.on_group_result(&mut self.edge, cx, group, &result));
                 let bytes = if let SharedResult::Response(response) = &result { response.len() } else { 0 };
                 self.delivery = Some(Delivery { group, result, recipients });
                 if !sessions.has_budget(bytes) {
@@ -111,12 +108,7 @@ impl Consul {
     }
 
     /// Runs a group's handler for one step. Once the response is ready, starts delivering it.
-    fn step_group(
-        &mut self,
-        group: u32,
-        mut long_response: LongResponse,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn step_group(&mut self, group: u32, mut long_response: LongResponse, sessions: &mut impl SessionAccess<Session>) {
         sessions.with_door_context(|cx| {
             // This checks permissions again: they may have been revoked during the wait.
             let outcome = long_response.step(&self.edge.config, cx.cluster_view());
@@ -130,10 +122,10 @@ impl Consul {
                 }
                 _ => {}
             }
-            let recipients = self.edge.blocking_queries.release(
-                group,
-                long_response.reply.index().filter(|_| !self.edge.blocking_queries.is_replaced),
-            );
+            let recipients = self
+                .edge
+                .blocking_queries
+                .release(group, long_response.reply.index().filter(|_| !self.edge.blocking_queries.is_replaced));
             let result = match outcome {
                 Ok(Progress::Continue) => SharedResult::State(long_response.request, long_response.state),
                 outcome => {
@@ -148,12 +140,7 @@ impl Consul {
                             acl_mode: self.edge.config.acl_mode,
                         },
                     );
-                    long_response.reply.write(
-                        &long_response.request,
-                        status,
-                        &mut self.edge.compressor,
-                        &mut response,
-                    );
+                    long_response.reply.write(&long_response.request, status, &mut self.edge.compressor, &mut response);
                     SharedResult::Response(response.into())
                 }
             };
@@ -178,20 +165,8 @@ impl Door for Consul {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec {
-            name: "consul",
-            tls: TlsMode::Off,
-            http2: false,
-            dev_port: Some(8500),
-            datagrams: false,
-        },
-        ListenerSpec {
-            name: "consul-tls",
-            tls: TlsMode::EncryptOnly,
-            http2: false,
-            dev_port: None,
-            datagrams: false,
-        },
+        ListenerSpec { name: "consul", tls: TlsMode::Off, http2: false, dev_port: Some(8500), datagrams: false },
+        ListenerSpec { name: "consul-tls", tls: TlsMode::EncryptOnly, http2: false, dev_port: None, datagrams: false },
     ];
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
@@ -212,13 +187,7 @@ impl Door for Consul {
         session.on_outcome(&mut self.edge, cx, outcome);
     }
 
-    fn on_read_result(
-        &mut self,
-        session: &mut Session,
-        cx: &mut Cx<'_>,
-        _token: u64,
-        response: ReadResult<'_>,
-    ) {
+    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, response: ReadResult<'_>) {
         session.on_read_result(&mut self.edge, cx, response);
     }
 
@@ -248,13 +217,7 @@ impl Door for Consul {
         session.group().into_iter().for_each(|group| drop(self.edge.blocking_queries.leave(group, conn)));
     }
 
-    fn on_changes(
-        &mut self,
-        _: Index,
-        _: RealmId,
-        changes: &[u8],
-        sessions: &mut impl SessionAccess<Session>,
-    ) -> bool {
+    fn on_changes(&mut self, _: Index, _: RealmId, changes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
         let was_replaced = self.edge.blocking_queries.has_pending_reset;
         if self.edge.blocking_queries.wake(changes) {
             if self.edge.blocking_queries.has_pending_reset && !was_replaced {
@@ -265,12 +228,7 @@ impl Door for Consul {
         true
     }
 
-    fn on_internal_read(
-        &mut self,
-        token: u64,
-        response: ReadResult<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_read(&mut self, token: u64, response: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
         let new_id = self.edge.generate_id();
         if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
             let state = if let ReadResult::CatalogView(state) = response { Some(state) } else { None };
@@ -286,12 +244,7 @@ impl Door for Consul {
         }
     }
 
-    fn on_internal_outcome(
-        &mut self,
-        token: u64,
-        outcome: Outcome<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         match (token, &mut self.maintainer) {
             (TOKEN_RENEWALS, _) => self.edge.renewals.on_outcome(outcome, |conn, reply| {
                 sessions.with_session(conn, |session, cx| match reply {
@@ -303,8 +256,7 @@ impl Door for Consul {
             (TOKEN_LEAVE, Some(maintainer)) => maintainer.stop(&self.edge.config),
             (TOKEN_PROBE_RESULTS, Some(maintainer)) => {
                 let is_applied = |reply| ops::ApplyResult::decode(reply).is_ok();
-                maintainer
-                    .on_results_written(matches!(outcome, Outcome::Done { reply, .. } if is_applied(reply)));
+                maintainer.on_results_written(matches!(outcome, Outcome::Done { reply, .. } if is_applied(reply)));
             }
             _ => {}
         }
@@ -321,9 +273,7 @@ impl Door for Consul {
             && let Some(payload) = self.edge.refreshes.take_payload(timer)
         {
             sessions.with_door_context(|cx| {
-                cx.write(&catalog_write(realm::ops::WRITE), TOKEN_REFRESH, |out| {
-                    out.extend_from_slice(&payload)
-                });
+                cx.write(&catalog_write(realm::ops::WRITE), TOKEN_REFRESH, |out| out.extend_from_slice(&payload));
             });
         }
     }
@@ -355,18 +305,15 @@ impl Door for Consul {
         }
         if self.edge.refreshes.deadline() <= now {
             let round = self.edge.refreshes.take_round(now);
-            sessions.with_door_context(|cx| {
-                round.iter().for_each(|(_, timer)| cx.keep_alive(RealmId::Catalog, *timer))
-            });
+            sessions
+                .with_door_context(|cx| round.iter().for_each(|(_, timer)| cx.keep_alive(RealmId::Catalog, *timer)));
             for (conn, _) in round {
                 sessions.with_session(conn, |session, cx| session.on_refresh(cx));
             }
         }
         for id in self.aborted_uploads.drain(..) {
             sessions.with_door_context(|cx| {
-                cx.write(&catalog_write(STAGE_RESTORE), 0, |out| {
-                    encode_stage_restore(out, id, ABORT_RESTORE, &[])
-                });
+                cx.write(&catalog_write(STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ABORT_RESTORE, &[]));
             });
         }
         self.continue_long_responses(sessions);

@@ -54,8 +54,7 @@ impl ApiError {
         if !query.is_empty() {
             location = format!("{location}?{query}");
         }
-        let escaped =
-            location.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
+        let escaped = location.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
         let text = format!("<a href=\"{escaped}\">Temporary Redirect</a>.\n\n").into();
         ApiError { text, header: Some(("Location", location)), ..ApiError::unrouted(307, "") }
     }

@@ -50,8 +50,7 @@ fn with_event<T>(request: &Request, id: &Id, f: impl FnOnce(&Event<'_>) -> T) ->
         return Err(ApiError::new(500, text));
     }
     for (kind, text) in [("node", &node), ("service", &service), ("tag", &tag)] {
-        pattern::compile(text)
-            .map_err(|error| ApiError::new(500, format!("Invalid {kind} filter: {error}")))?;
+        pattern::compile(text).map_err(|error| ApiError::new(500, format!("Invalid {kind} filter: {error}")))?;
     }
     let mut body = br#""Payload":"#.to_vec();
     match request.body.is_empty() {
@@ -117,8 +116,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     let name = request.param("name").unwrap_or_default();
     let is_selected = |event: &Event<'_>| {
         // A filter costs time even if it rejects the event.
-        reply.work +=
-            work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
+        reply.work += work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
             && context.can_read(Resource::Event, event.name)
             && matches_host(event, request, context, state, &mut reply.work)

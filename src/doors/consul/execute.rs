@@ -21,17 +21,11 @@ use crate::schema::{self, decode};
 const BODY_MAX: usize = 8 << 10;
 
 /// Executes the query in the request's body, without failover.
-pub fn execute_remote(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn execute_remote(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("a query for another datacenter may have {BODY_MAX} bytes")));
     }
-    let mut body =
-        parse_fields(&schema::normalize(schema::QUERY, &decode(&request.body)?).map_err(decode_error)?);
+    let mut body = parse_fields(&schema::normalize(schema::QUERY, &decode(&request.body)?).map_err(decode_error)?);
     body["Service"]["Failover"].take();
     reply.set_index(1);
     execute(request, context, state, &PreparedQuery::from_body(body), reply)
@@ -51,9 +45,9 @@ pub fn execute(
         .transpose()?;
     let context = query_context.as_ref().unwrap_or(context);
     let limit = request.param("limit").filter(|text| !text.is_empty()).unwrap_or("0".into());
-    let limit: i64 = limit.parse().map_err(|_| {
-        ApiError::new(500, format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"))
-    })?;
+    let limit: i64 = limit
+        .parse()
+        .map_err(|_| ApiError::new(500, format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax")))?;
     let near = request.param("near").filter(|near| !near.is_empty()).unwrap_or(prepared.near().into());
     let near = match &*near {
         "_agent" => context.host(request, state).name,
@@ -79,12 +73,10 @@ pub fn execute(
     }
     let params = || format!("limit={limit}{}", if request.is_stale { "&stale" } else { "" });
     let is_empty = reply.last_rank().is_none();
-    let calls = is_empty
-        .then(|| prepared.failover_calls(&context.config.datacenters, &request.token, &params()))
-        .flatten();
-    let failovers = calls
-        .as_ref()
-        .map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
+    let calls =
+        is_empty.then(|| prepared.failover_calls(&context.config.datacenters, &request.token, &params())).flatten();
+    let failovers =
+        calls.as_ref().map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
     let (mut head, mut tail) = (b"{\"Service\":".to_vec(), b"],\"DNS\":{\"TTL\":".to_vec());
     put_text(&mut head, prepared.service());

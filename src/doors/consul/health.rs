@@ -49,9 +49,7 @@ pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &m
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
-        if let Some((node, service)) =
-            state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node))
-        {
+        if let Some((node, service)) = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node)) {
             let checks = limit_checks(node.name, &service, state.service_checks(node.name, service.id));
             checks.for_each(|check| add_check(rows, context, state, node.name, &check));
         }
@@ -66,8 +64,7 @@ pub fn state(request: &Request, context: &Context<'_>, state: &State, reply: &mu
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
         let node = row_key.split(|byte| *byte == 0).next().and_then(|name| std::str::from_utf8(name).ok());
         if let Some(check) = Check::open(record).filter(|check| status == "any" || check.status == status)
-            && let Some(node) =
-                node.and_then(|name| state.node(name)).filter(|node| matches_node_meta(request, node))
+            && let Some(node) = node.and_then(|name| state.node(name)).filter(|node| matches_node_meta(request, node))
         {
             add_check(rows, context, state, node.name, &check);
         }
@@ -140,10 +137,6 @@ pub fn limit_checks<'a>(
 }
 
 /// The checks that determine an instance's health: its node's and its own.
-pub fn instance_checks<'a>(
-    state: &'a State,
-    node: &str,
-    service: &str,
-) -> impl Iterator<Item = Check<'a>> + use<'a> {
+pub fn instance_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
     state.service_checks(node, "").chain(state.service_checks(node, service))
 }

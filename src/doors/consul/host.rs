@@ -53,7 +53,8 @@ impl Host {
     pub fn register(&self, ops: &mut Ops) {
         if let Some(body) = &self.new_node_body {
             let node = Node { name: &self.name, address: &self.address, body, ..Node::default() };
-            let output = "This host has not answered a server yet, which may not be able to reach it: it counts as alive";
+            let output =
+                "This host has not answered a server yet, which may not be able to reach it: it counts as alive";
             ops.push(&Op::RegisterHost(node, serf_health_check(output, r#""Kind":"host""#)));
         }
     }
@@ -62,18 +63,13 @@ impl Host {
 impl Context<'_> {
     /// Whether the caller may control this server. This requires the admin token, or an ACL token with `agent:write`.
     pub fn is_operator(&self, request: &Request) -> bool {
-        let is_admin =
-            |token: &str| !token.is_empty() && secret::matches(&self.config.secrets.admin.get(), token);
+        let is_admin = |token: &str| !token.is_empty() && secret::matches(&self.config.secrets.admin.get(), token);
         is_admin(&request.admin_token)
             || match self.config.acl_mode {
                 AclMode::Off => is_admin(&request.token),
                 _ => {
                     request.via != Via::Check
-                        && self.authorizer.allows(
-                            Resource::Agent,
-                            Access::ToWrite,
-                            self.local_name().as_bytes(),
-                        )
+                        && self.authorizer.allows(Resource::Agent, Access::ToWrite, self.local_name().as_bytes())
                 }
             }
     }
@@ -129,30 +125,24 @@ impl Context<'_> {
             false => (state.node_by_address(&address), format!("ip-{}", address.replace(['.', ':'], "-"))),
         };
         let body = || format!(r#""Datacenter":"{}","TaggedAddresses":null,"Meta":null"#, self.datacenter());
-        existing.map_or_else(
-            || Host { name, address, new_node_body: Some(body()), is_local: false },
-            Host::from_node,
-        )
+        existing.map_or_else(|| Host { name, address, new_node_body: Some(body()), is_local: false }, Host::from_node)
     }
 
     /// The host that an agent request applies to: the one in `node=NAME`, or else the client's.
     pub fn agent_host(&self, request: &Request, state: &State) -> Result<Host, ApiError> {
         let client_host = self.host(request, state);
-        let Some(name) = request.param("node").filter(|name| !name.eq_ignore_ascii_case(&client_host.name))
-        else {
+        let Some(name) = request.param("node").filter(|name| !name.eq_ignore_ascii_case(&client_host.name)) else {
             return Ok(client_host);
         };
         let node = state.node(&name);
-        node.map(Host::from_node)
-            .ok_or_else(|| ApiError::new(404, format!("there is no node with the name {name:?}")))
+        node.map(Host::from_node).ok_or_else(|| ApiError::new(404, format!("there is no node with the name {name:?}")))
     }
 
     /// The node of a member, once it has registered.
     pub fn member_node<'s>(&self, member: NodeId, state: &'s State) -> Option<Node<'s>> {
         let id = member_uuid(self.cluster_view.cluster, member);
-        let find_by_meta = || {
-            state.instances(SERVER_SERVICE).take(SERVERS_MAX).find(|(_, service)| service.body.contains(&id))
-        };
+        let find_by_meta =
+            || state.instances(SERVER_SERVICE).take(SERVERS_MAX).find(|(_, service)| service.body.contains(&id));
         state.node_by_id(&id).or_else(|| Some(find_by_meta()?.0))
     }
 
@@ -222,8 +212,7 @@ pub fn node_body(datacenter: &str, address: &str, meta: &Map<String, Value>) -> 
 /// Calls `f` with the record that this server's node should have.
 pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) -> T {
     let Context { config, cluster_view, .. } = context;
-    let id =
-        config.node_id.clone().unwrap_or_else(|| member_uuid(cluster_view.cluster, cluster_view.node_id));
+    let id = config.node_id.clone().unwrap_or_else(|| member_uuid(cluster_view.cluster, cluster_view.node_id));
     let (name, address) = (context.local_name(), context.local_address());
     let body = node_body(context.datacenter(), &address, &config.node_meta);
     f(Node { name: &name, id: &id, address: &address, body: &body, ..Node::default() })
@@ -248,13 +237,8 @@ pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let body = format!(
         r#""Address":"","Meta":{{{member}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
     );
-    ops.push(&Op::SetCoordinate(Coordinate {
-        node: &name,
-        body: DEFAULT_COORDINATE,
-        ..Coordinate::default()
-    }));
-    let service =
-        Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", body: &body, ..Service::default() };
+    ops.push(&Op::SetCoordinate(Coordinate { node: &name, body: DEFAULT_COORDINATE, ..Coordinate::default() }));
+    let service = Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", body: &body, ..Service::default() };
     ops.push(&Op::Service(Verb::Set, &name, service));
     ops.push(&Op::ServerAlive(&name));
 }
@@ -266,8 +250,7 @@ mod tests {
 
     #[test]
     fn addresses_map_to_distinct_hosts_unless_configured_as_one() {
-        let (cluster_view, state) =
-            (ClusterView { node_id: NodeId(1), ..ClusterView::default() }, State::default());
+        let (cluster_view, state) = (ClusterView { node_id: NodeId(1), ..ClusterView::default() }, State::default());
         let name = |config: &Config, ip: &str| {
             Context::new(config, &cluster_view).host_for_ip(ip.parse().unwrap(), &state).name
         };
@@ -280,11 +263,7 @@ mod tests {
             ("10.0.0.7", "ip-10-0-0-7", "hosts"),
             ("fd00::7", "ip-fd00--7", "hosts"),
         ] {
-            assert_eq!(
-                (&name(&per_host, ip)[..], &name(&shared, ip)[..]),
-                (per_host_name, shared_name),
-                "{ip}"
-            );
+            assert_eq!((&name(&per_host, ip)[..], &name(&shared, ip)[..]), (per_host_name, shared_name), "{ip}");
         }
     }
 }

@@ -74,8 +74,7 @@ service "{{.Name}}" { policy = "write" }"#,
 ];
 
 /// The JSON schema of the variables, for templates that take a name.
-const SCHEMA: &str =
-    r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
+const SCHEMA: &str = r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
 
 impl Template {
     fn find(name: &str) -> Result<&'static Template, String> {
@@ -135,8 +134,7 @@ pub fn identity_rules(object: &Map<String, Value>, owner: &str, datacenter: &str
         bindings.push((SERVICE, name, schema::string_list(identity, "Datacenters")?.unwrap_or_default()));
     }
     for identity in entries("NodeIdentities") {
-        let (name, node_datacenter) =
-            (schema::text(identity, "NodeName")?, schema::text(identity, "Datacenter")?);
+        let (name, node_datacenter) = (schema::text(identity, "NodeName")?, schema::text(identity, "Datacenter")?);
         require_field("Node", "node name", name)?;
         require_field("Node", "datacenter", node_datacenter)?;
         if !is_valid_identity(name) {
@@ -150,9 +148,7 @@ pub fn identity_rules(object: &Map<String, Value>, owner: &str, datacenter: &str
         bindings.push((schema::text(policy, "TemplateName")?, schema::text(variables, "Name")?, datacenters));
     }
     if bindings.len() > IDENTITIES_MAX {
-        return Err(format!(
-            "A {owner} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"
-        ));
+        return Err(format!("A {owner} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"));
     }
     let mut rules = Vec::new();
     for (template, name, datacenters) in bindings {
@@ -192,8 +188,7 @@ pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadRes
     let description = format!("synthetic policy generated from templated policy: {}", template.name);
     let body = hashed_body(schema::POLICY, &json!({ "Description": description, "Rules": text }), &[])
         .map_err(server_error)?;
-    let json =
-        format!(r#"{{"ID":"{id}","Name":"synthetic-policy-{id}",{body},"CreateIndex":0,"ModifyIndex":0}}"#);
+    let json = format!(r#"{{"ID":"{id}","Name":"synthetic-policy-{id}",{body},"CreateIndex":0,"ModifyIndex":0}}"#);
     reply.body.extend_from_slice(json.as_bytes());
     Ok(Progress::Done)
 }
@@ -218,8 +213,7 @@ mod tests {
         });
         let rules = identity_rules(object.as_object().unwrap(), "token", "dc1").unwrap();
         let writable = Rule::decode_all(&rules).filter(|rule| rule.level == AccessLevel::Write);
-        let writable: Vec<_> =
-            writable.map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap())).collect();
+        let writable: Vec<_> = writable.map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap())).collect();
         let services = ["web", "web-sidecar-proxy", "gate"].map(|name| (Resource::Service, name));
         assert_eq!(writable, [services[0], services[1], (Resource::Node, "n1"), services[2]]);
         for (input, expected) in [

@@ -61,11 +61,7 @@ impl<'a> ObjectWriter<'a> {
 }
 
 /// Writes an array, calling `write_item` to write every element.
-pub fn put_list<T>(
-    out: &mut Vec<u8>,
-    items: impl IntoIterator<Item = T>,
-    mut write_item: impl FnMut(&mut Vec<u8>, T),
-) {
+pub fn put_list<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, mut write_item: impl FnMut(&mut Vec<u8>, T)) {
     out.push(b'[');
     for (index, item) in items.into_iter().enumerate() {
         if index > 0 {
@@ -119,9 +115,7 @@ pub fn parsed_size(json: &[u8]) -> usize {
     let (mut size, mut in_string, mut is_escaped) = (0, false, false);
     for &byte in json {
         match byte {
-            _ if in_string => {
-                (in_string, is_escaped) = (byte != b'"' || is_escaped, byte == b'\\' && !is_escaped)
-            }
+            _ if in_string => (in_string, is_escaped) = (byte != b'"' || is_escaped, byte == b'\\' && !is_escaped),
             b'"' => in_string = true,
             b'{' => size += 640,
             b'[' => size += 128,
@@ -215,8 +209,7 @@ mod tests {
     #[test]
     fn pretty_output_indents_by_four_spaces() {
         let json = br#"[{"A":"x,{\"}","B":[],"C":{}}]"#;
-        let pretty =
-            "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": {}\n    }\n]\n";
+        let pretty = "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": {}\n    }\n]\n";
         for split in 0..json.len() {
             let (mut indenter, mut out) = (Indenter::default(), Vec::new());
             indenter.put(&json[..split], false, &mut out);

@@ -70,12 +70,7 @@ fn missing_key_error() -> ApiError {
 }
 
 /// Sets the index of a prefix read: the last change under the prefix, including deletions. Returns whether any key is visible.
-fn block_on_prefix(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> (Progress, bool) {
+fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> (Progress, bool) {
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
         // A page uses the index of the whole store. Finding the prefix's index would cost as much as listing all its keys.
@@ -83,14 +78,11 @@ fn block_on_prefix(
         // With ACLs, status 404 would reveal which prefixes have hidden keys.
         return (
             progress,
-            context.caller.is_some()
-                || request.has_param("after")
-                || state.entries(prefix, b"").next().is_some(),
+            context.caller.is_some() || request.has_param("after") || state.entries(prefix, b"").next().is_some(),
         );
     }
     let inspect = |key: &[u8], record: &[u8]| Some((Entry::open(record)?.modify, can_read(context, key)));
-    let Some((last_index, has_visible)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect)
-    else {
+    let Some((last_index, has_visible)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect) else {
         return (Progress::Continue, false);
     };
     let index = match last_index.max(state.tombstone_index(prefix)) {
@@ -109,9 +101,7 @@ fn page_source<'a>(request: &Request, state: &'a State) -> Result<ListSource<'a>
     let after = request.param("after").filter(|after| !after.is_empty());
     let start_key = after.map_or(Vec::new(), |after| match request.param("separator") {
         // `after` is a folder, so skip all keys in it.
-        Some(separator) if !separator.is_empty() && after.ends_with(&*separator) => {
-            prefix_end(after.as_bytes())
-        }
+        Some(separator) if !separator.is_empty() && after.ends_with(&*separator) => prefix_end(after.as_bytes()),
         _ => [after.as_bytes(), &[0]].concat(),
     });
     let limit = request.number_param("limit")?.filter(|limit| *limit > 0);
@@ -131,8 +121,7 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
         );
         return Err(ApiError::new(410, text));
     }
-    let is_selected =
-        |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
+    let is_selected = |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
     let deletions = state.deletions(since).filter(|(_, is_tree, key)| is_selected(*is_tree, key));
     // At equal indexes deletions sort first: a key that still exists was written after the deletion.
     reply.add_extra_rows(deletions.map(|(index, is_tree, key)| {
@@ -176,15 +165,13 @@ fn list_keys(request: &Request, context: &Context<'_>, state: &State, reply: &mu
         reply.status = 404;
         return Ok(Progress::Done);
     }
-    let separator =
-        request.param("separator").or_else(|| request.param("seperator")).unwrap_or_default().into_owned();
+    let separator = request.param("separator").or_else(|| request.param("seperator")).unwrap_or_default().into_owned();
     reply.list(request, &[], &page_source(request, state)?, |rows, mut key, _| {
         if !can_read(context, key) {
             return;
         }
         let mut parts = key[prefix.len()..].windows(separator.len().max(1));
-        let end =
-            if separator.is_empty() { None } else { parts.position(|part| part == separator.as_bytes()) };
+        let end = if separator.is_empty() { None } else { parts.position(|part| part == separator.as_bytes()) };
         if let Some(offset) = end {
             key = &key[..prefix.len() + offset + separator.len()];
             rows.skip_prefix = Some(key.to_vec());
@@ -220,8 +207,7 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     }
     ops.push(&Op::Key(verb, request.key(), entry));
     if let Some(ttl) = request.param("ttl").filter(|ttl| !ttl.is_empty()) {
-        let invalid_ttl =
-            || ApiError::new(400, format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
+        let invalid_ttl = || ApiError::new(400, format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
         let ttl = parse_duration_or_zero(&ttl).ok().filter(|ttl| ttl.0 > 0).ok_or_else(invalid_ttl)?;
         ops.push(&Op::SetKeyTtl(request.key(), ttl.0));
     }
@@ -251,11 +237,7 @@ fn respond_unconditional(_: &Request, applied: &ApplyResult<'_>, reply: &mut Rep
     Ok(())
 }
 
-fn respond_conditional(
-    request: &Request,
-    applied: &ApplyResult<'_>,
-    reply: &mut Reply,
-) -> Result<(), ApiError> {
+fn respond_conditional(request: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     if let Some((_, error)) = applied.failures().next()
         && error.starts_with("invalid session")
     {

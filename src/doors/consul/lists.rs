@@ -60,13 +60,7 @@ impl<'a> ListSource<'a> {
     /// Selects the entries of the key-value store under `prefix`.
     pub fn keys(state: &'a State, prefix: &[u8]) -> ListSource<'a> {
         let prefix = prefix.to_vec();
-        ListSource {
-            table: state.table(TableId::Keys),
-            prefix,
-            node_position: 0,
-            start_key: Vec::new(),
-            limit: None,
-        }
+        ListSource { table: state.table(TableId::Keys), prefix, node_position: 0, start_key: Vec::new(), limit: None }
     }
 
     /// Restricts the list to at most `limit` rows, starting at `start_key`.
@@ -85,8 +79,7 @@ impl ListCursor {
         render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
     ) -> Option<Vec<u8>> {
         let ListCursor { row_count: count, filter, matched_bytes, tags, .. } = self;
-        let mut rows =
-            RowWriter { out, count, filter: filter.as_ref(), matched_bytes, tags, skip_prefix: None };
+        let mut rows = RowWriter { out, count, filter: filter.as_ref(), matched_bytes, tags, skip_prefix: None };
         render(&mut rows, key, record);
         rows.skip_prefix
     }
@@ -186,19 +179,16 @@ impl Reply {
     ) -> ReadResult {
         let Reply { body, cursor, .. } = self;
         if !cursor.has_started {
-            if let Some(text) = request.param("filter").filter(|text| !text.is_empty() && !fields.is_empty())
-            {
+            if let Some(text) = request.param("filter").filter(|text| !text.is_empty() && !fields.is_empty()) {
                 cursor.filter = Some(Filter::new(&text, fields).map_err(|error| ApiError::new(500, error))?);
             }
             cursor.has_started = true;
             cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
             body.extend_from_slice(head);
         }
-        let (mut remaining, mut key, start_bytes) =
-            (ROWS_PER_TURN, Vec::new(), body.len() + cursor.matched_bytes);
+        let (mut remaining, mut key, start_bytes) = (ROWS_PER_TURN, Vec::new(), body.len() + cursor.matched_bytes);
         let limit = source.limit.unwrap_or(u64::MAX);
-        while let Some(SortedRow { key: row_key, record, .. }) =
-            cursor.sorted_rows.get_mut(cursor.sorted_position)
+        while let Some(SortedRow { key: row_key, record, .. }) = cursor.sorted_rows.get_mut(cursor.sorted_position)
             && cursor.row_count < limit
         {
             if remaining == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
@@ -254,8 +244,7 @@ impl Reply {
             sorted_rows.extend(rank(&row_key).map(|rank| SortedRow { rank, key: row_key, record: None }));
         }
         sorted_rows.sort_by(
-            |SortedRow { rank: (distance_a, tiebreak_a), .. },
-             SortedRow { rank: (distance_b, tiebreak_b), .. }| {
+            |SortedRow { rank: (distance_a, tiebreak_a), .. }, SortedRow { rank: (distance_b, tiebreak_b), .. }| {
                 distance_a.total_cmp(distance_b).then(tiebreak_a.cmp(tiebreak_b))
             },
         );
@@ -267,11 +256,7 @@ impl Reply {
     pub fn add_extra_rows(&mut self, extra_rows: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if next_key.is_empty() && !*is_sorted {
-            let rows = extra_rows.map(|(rank, row_key, record)| SortedRow {
-                rank,
-                key: row_key,
-                record: Some(record),
-            });
+            let rows = extra_rows.map(|(rank, row_key, record)| SortedRow { rank, key: row_key, record: Some(record) });
             *sorted_rows = rows.collect();
         }
     }

@@ -33,10 +33,7 @@ impl LogTail {
         self.next_line = next_line;
         let mut text = Vec::new();
         if unread_bytes < UNREAD_MAX {
-            new_lines
-                .iter()
-                .filter(|line| line.level <= self.level)
-                .for_each(|line| self.put_line(line, &mut text));
+            new_lines.iter().filter(|line| line.level <= self.level).for_each(|line| self.put_line(line, &mut text));
         }
         if !text.is_empty() {
             put_chunk(out, &text);
@@ -53,9 +50,7 @@ impl LogTail {
             object.end();
             out.push(b'\n');
         } else {
-            out.extend_from_slice(
-                format!("{timestamp} {:<7} agent: {text}\n", format!("[{level}]")).as_bytes(),
-            );
+            out.extend_from_slice(format!("{timestamp} {:<7} agent: {text}\n", format!("[{level}]")).as_bytes());
         }
     }
 }

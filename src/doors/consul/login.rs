@@ -32,9 +32,7 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     let settings = parse_fields(method.body);
     let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
     let bearer = schema::text(&object, "BearerToken").map_err(server_error)?;
-    let claims = Verifier::new(&settings)
-        .and_then(|verifier| verifier.verify(bearer, now_ms))
-        .map_err(server_error)?;
+    let claims = Verifier::new(&settings).and_then(|verifier| verifier.verify(bearer, now_ms)).map_err(server_error)?;
 
     let (mut services, mut nodes, mut roles) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (_, rule) in grants_of_method(state, AclKind::BindingRule, name) {
@@ -74,12 +72,8 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
 }
 
 pub fn logout(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let id =
-        state.grant_id_by_name(AclKind::Token, &request.token).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
-    if !state
-        .grant(AclKind::Token, &id)
-        .is_some_and(|token| parse_fields(token.body).contains_key("AuthMethod"))
-    {
+    let id = state.grant_id_by_name(AclKind::Token, &request.token).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
+    if !state.grant(AclKind::Token, &id).is_some_and(|token| parse_fields(token.body).contains_key("AuthMethod")) {
         return Err(ApiError::new(403, "Permission denied: token wasn't created via login"));
     }
     *ops = Ops::new(ops.new_id, None);

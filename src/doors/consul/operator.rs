@@ -30,9 +30,8 @@ fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
     let cluster_view = context.cluster_view;
     let server = |member: &'a Member| {
         let id = member_uuid(cluster_view.cluster, member.node);
-        let name = context
-            .member_node(member.node, state)
-            .map_or(default_node_name(member.node), |node| node.name.into());
+        let name =
+            context.member_node(member.node, state).map_or(default_node_name(member.node), |node| node.name.into());
         let is_reachable = state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
         Server { id, name, member, is_leader: cluster_view.leader == Some(member.node), is_reachable }
     };
@@ -61,10 +60,8 @@ pub fn configuration(_: &Request, context: &Context<'_>, state: &State, reply: &
 /// Returns whether the cluster is healthy, and how many more voters may fail.
 fn cluster_health(servers: &[Server<'_>]) -> (bool, u64) {
     let voters = servers.iter().filter(|server| server.member.is_voter).count();
-    let reachable_voters =
-        servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
-    let is_healthy =
-        servers.iter().all(|server| server.is_reachable) && servers.iter().any(|server| server.is_leader);
+    let reachable_voters = servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
+    let is_healthy = servers.iter().all(|server| server.is_reachable) && servers.iter().any(|server| server.is_leader);
     (is_healthy, reachable_voters.saturating_sub(voters / 2 + 1) as u64)
 }
 
@@ -160,8 +157,7 @@ fn respond_cas(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Res
 
 pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply) -> ReadResult {
     let servers = list_servers(context, state);
-    let mut text =
-        format!("{} errors occurred:\n\t* {} (LAN) error: ", servers.len() + 1, context.datacenter());
+    let mut text = format!("{} errors occurred:\n\t* {} (LAN) error: ", servers.len() + 1, context.datacenter());
     text += &format!("{0}/{0} nodes reported failure\n", servers.len());
     for server in &servers {
         text += &format!("\t* {}: Keyring is empty (encryption not enabled)\n", server.name);
@@ -177,9 +173,7 @@ fn find_member(context: &Context<'_>, kind: &str, value: &str) -> Result<NodeId,
         _ => display_address(member) == value,
     };
     let node = cluster_view.members.iter().find(is_match).map(|member| member.node);
-    node.ok_or_else(|| {
-        ApiError::new(500, format!("{kind} {value:?} was not found in the Raft configuration"))
-    })
+    node.ok_or_else(|| ApiError::new(500, format!("{kind} {value:?} was not found in the Raft configuration")))
 }
 
 pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberChange, ApiError> {
@@ -187,8 +181,7 @@ pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberCha
         (Some(id), None) => find_member(context, "id", &id)?,
         (None, Some(address)) => find_member(context, "address", &address)?,
         (None, None) => {
-            let text =
-                "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
+            let text = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
             return Err(ApiError::new(400, text));
         }
         _ => return Err(ApiError::new(400, "Must specify only one of ?id or ?address")),

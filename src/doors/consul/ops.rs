@@ -117,20 +117,16 @@ pub struct ApplyResult<'a> {
 
 impl<'a> ApplyResult<'a> {
     pub fn decode(mut bytes: &'a [u8]) -> Result<ApplyResult<'a>, ApiError> {
-        let reply = reply::Reply::decode(&mut bytes)
-            .ok_or_else(|| ApiError::new(500, "the catalog returned no result"))?;
+        let reply =
+            reply::Reply::decode(&mut bytes).ok_or_else(|| ApiError::new(500, "the catalog returned no result"))?;
         if reply.status != Status::Ok {
             return Err(ApiError::new(500, reply.status.to_string()));
         }
         if reply.flags & RESULTS_DROPPED != 0 {
-            return Err(ApiError::new(
-                500,
-                "the transaction took effect, but its results are too large to return",
-            ));
+            return Err(ApiError::new(500, "the transaction took effect, but its results are too large to return"));
         }
         let is_rejected = reply.flags & REJECTED != 0;
-        let result =
-            ApplyResult { succeeded: reply.flags & CONDITION_FAILED == 0, body: reply.body, is_rejected };
+        let result = ApplyResult { succeeded: reply.flags & CONDITION_FAILED == 0, body: reply.body, is_rejected };
         let is_unknown_token = result.failures().any(|(_, error)| error == ACL_NOT_FOUND);
         if is_unknown_token { Err(ApiError::new(403, ACL_NOT_FOUND)) } else { Ok(result) }
     }
@@ -143,9 +139,7 @@ impl<'a> ApplyResult<'a> {
     /// Fails with the first failed operation's error. `prefix` is the prefix that Consul gives the message.
     pub fn check(&self, prefix: &str) -> Result<(), ApiError> {
         match self.failures().next() {
-            Some((_, error)) if error.starts_with("Permission denied") => {
-                Err(ApiError::new(403, error.to_owned()))
-            }
+            Some((_, error)) if error.starts_with("Permission denied") => Err(ApiError::new(403, error.to_owned())),
             Some((_, error)) => Err(ApiError::new(500, format!("{prefix}{error}"))),
             None => Ok(()),
         }

@@ -34,8 +34,7 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
                 }
             }
             Some(resource) if kind == name && resource != Resource::Public && value.as_str() != Some("") => {
-                Rule { resource, name: b"", is_exact: false, level: parse_level(resource, value)? }
-                    .write(&mut rules);
+                Rule { resource, name: b"", is_exact: false, level: parse_level(resource, value)? }.write(&mut rules);
             }
             _ => {}
         }
@@ -62,10 +61,7 @@ fn blocks(value: &Value) -> Vec<(&String, &Value)> {
 
 fn parse_level(resource: Resource, value: &Value) -> Result<AccessLevel, String> {
     let text = value.as_str().unwrap_or_default();
-    let level = AccessLevel::ALL
-        .into_iter()
-        .find(|(_, name)| text.eq_ignore_ascii_case(name))
-        .map(|(level, _)| level);
+    let level = AccessLevel::ALL.into_iter().find(|(_, name)| text.eq_ignore_ascii_case(name)).map(|(level, _)| level);
     level
         .filter(|level| *level != AccessLevel::List || resource == Resource::Key)
         .ok_or_else(|| format!("Invalid {} policy: {value}", resource.as_str()))
@@ -80,17 +76,10 @@ pub fn register_builtins(ops: &mut Ops) {
         let text = policy_for_all(level);
         let rules = compile(&text).expect("these are rules");
         let description = format!("A built-in policy that grants {description} to all Consul features");
-        let body = hashed_body(
-            schema::POLICY,
-            &json!({ "Description": description, "Rules": text }),
-            &[name.as_bytes()],
-        );
-        let policy = Grant {
-            name,
-            rules: &rules,
-            body: &body.expect("the fields match the schema"),
-            ..Grant::default()
-        };
+        let body =
+            hashed_body(schema::POLICY, &json!({ "Description": description, "Rules": text }), &[name.as_bytes()]);
+        let policy =
+            Grant { name, rules: &rules, body: &body.expect("the fields match the schema"), ..Grant::default() };
         ops.push(&Op::Grant(Verb::Cas, AclKind::Policy, id, policy));
     }
     let body = hashed_body(schema::TOKEN, &json!({ "Description": "Anonymous Token" }), &[])
@@ -105,8 +94,7 @@ fn policy_for_all(level: &str) -> String {
     let global_rule = |resource: &str| format!("{resource} = \"{level}\"\n");
     let [agent, event, key, node, query, session] =
         ["agent", "event", "key", "node", "query", "session"].map(prefix_rule);
-    let [acl, keyring, operator, mesh, peering] =
-        ["acl", "keyring", "operator", "mesh", "peering"].map(global_rule);
+    let [acl, keyring, operator, mesh, peering] = ["acl", "keyring", "operator", "mesh", "peering"].map(global_rule);
     let service = format!("service_prefix \"\" {{\n\tpolicy = \"{level}\"\n\tintentions = \"{level}\"\n}}\n");
     let items = [acl, agent, event, key, keyring, node, operator, mesh, peering, query, service, session];
     format!("\n{}", items.concat().trim_end())

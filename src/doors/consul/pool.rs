@@ -62,9 +62,7 @@ mod tests {
     fn greedy_clients_leave_a_slot_for_a_new_one() {
         let pool = &SlotPool::<256>::default();
         let take_all = |clients| {
-            (0..clients)
-                .flat_map(|client| std::iter::from_fn(move || pool.try_acquire([client; 2])))
-                .collect()
+            (0..clients).flat_map(|client| std::iter::from_fn(move || pool.try_acquire([client; 2]))).collect()
         };
         let slots: Vec<Slot> = take_all(30);
         assert!(pool.try_acquire([30; 2]).is_some());

@@ -60,13 +60,10 @@ impl<'a> PreparedQuery<'a> {
         let failover = &self.body["Service"]["Failover"];
         let list = |name: &str| failover[name].as_array().into_iter().flatten();
         let nearest = datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
-        let configured = list("Datacenters")
-            .chain(list("Targets").map(|target| &target["Datacenter"]))
-            .filter_map(Value::as_str);
+        let configured =
+            list("Datacenters").chain(list("Targets").map(|target| &target["Datacenter"])).filter_map(Value::as_str);
         let mut names: Vec<&str> = Vec::new();
-        for name in
-            nearest.chain(configured).filter(|name| datacenters.remote_names().any(|remote| remote == *name))
-        {
+        for name in nearest.chain(configured).filter(|name| datacenters.remote_names().any(|remote| remote == *name)) {
             if !names.contains(&name) {
                 names.push(name);
             }
@@ -132,13 +129,11 @@ impl<'a> PreparedQuery<'a> {
         };
         let tags = crate::catalog::lowercase_tags(service);
         let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
-        let is_selected =
-            |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded| !has_tag(excluded));
+        let is_selected = |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded| !has_tag(excluded));
         // There is no service mesh, so a `Connect` query matches nothing.
         criteria["Connect"] != true
-            && checks.all(|check| {
-                is_healthy(check.status) || self.service_list("IgnoreCheckIDs").any(|id| id == check.id)
-            })
+            && checks
+                .all(|check| is_healthy(check.status) || self.service_list("IgnoreCheckIDs").any(|id| id == check.id))
             && has_meta("NodeMeta", node.body)
             && has_meta("ServiceMeta", service.body)
             && self.service_list("Tags").all(is_selected)

@@ -36,9 +36,7 @@ use crate::config::{AclMode, Config};
 use crate::context::Context;
 use crate::definitions::OUTPUT_MAX;
 use crate::inbox::ProbeResult;
-use crate::ops::{
-    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, catalog_write,
-};
+use crate::ops::{Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, catalog_write};
 use crate::{host, tokens};
 
 /// The interval of catalog polls and heartbeats. A server counts as dead after it misses four.
@@ -137,13 +135,10 @@ impl Maintainer {
             self.next_poll = now.plus(POLL_INTERVAL);
             sessions.with_door_context(|cx| {
                 let cluster_view = cx.cluster_view();
-                let is_serving =
-                    cluster_view.leader.is_some() && is_member(cluster_view, cluster_view.node_id);
+                let is_serving = cluster_view.leader.is_some() && is_member(cluster_view, cluster_view.node_id);
                 if is_serving && cluster_view.level >= LEVEL {
                     (self.is_polling, self.completed_at_read) = (true, self.completed);
-                    cx.read(RealmId::Catalog, Consistency::Local, TOKEN_MAINTAINER, |out| {
-                        out.push(QUERY_STATE)
-                    });
+                    cx.read(RealmId::Catalog, Consistency::Local, TOKEN_MAINTAINER, |out| out.push(QUERY_STATE));
                 }
             });
         }
@@ -190,13 +185,10 @@ impl Maintainer {
         {
             self.last_scan = (state.topic_index(Topic::Probes), now);
             let (state, applied_writes) = (state.clone(), self.completed_at_read);
-            self.scan =
-                Some(Scan { state, applied_writes, start_key: Key::new(), assigned: BTreeSet::new() });
+            self.scan = Some(Scan { state, applied_writes, start_key: Key::new(), assigned: BTreeSet::new() });
         }
         let change_index = state.topic_index(Topic::Checks).max(state.topic_index(Topic::Services));
-        if self.alias_scan.is_none()
-            && std::mem::replace(&mut self.aliases_index, change_index) != change_index
-        {
+        if self.alias_scan.is_none() && std::mem::replace(&mut self.aliases_index, change_index) != change_index {
             self.alias_scan = Some((state.clone(), Key::new()));
             self.evaluate_aliases(now, config, sessions);
         }
@@ -210,8 +202,7 @@ impl Maintainer {
         let mut ops = Ops::new(new_id, None);
         let has_rejoined = self.stop_deadline.is_none() && host::has_left(state, &self.local_name);
         // The id or the metadata may have changed while the server was stopped.
-        let is_as_configured =
-            |node: Node<'_>| state.node(node.name).is_some_and(|old| old.same_content(&node));
+        let is_as_configured = |node: Node<'_>| state.node(node.name).is_some_and(|old| old.same_content(&node));
         self.is_node_current = self.is_node_current || host::with_local_node(&context, is_as_configured);
         match state.server_timer(&self.local_name).filter(|_| !has_rejoined && self.is_node_current) {
             Some(timer) => cx.keep_alive(RealmId::Catalog, timer),
@@ -256,8 +247,7 @@ impl Maintainer {
             self.scan = Some(scan);
             return;
         }
-        let unassigned: Vec<Key> =
-            self.trackers.keys().filter(|key| !scan.assigned.contains(*key)).cloned().collect();
+        let unassigned: Vec<Key> = self.trackers.keys().filter(|key| !scan.assigned.contains(*key)).cloned().collect();
         unassigned.iter().for_each(|key| self.untrack(key));
     }
 
@@ -265,8 +255,7 @@ impl Maintainer {
     fn track(&mut self, now: Nanos, config: &Config, scan: &Scan, key: &Key, check: &Check<'_>) {
         let (node, _) = split_key(key);
         let Some(node) = scan.state.node(node) else { return };
-        let is_same =
-            |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
+        let is_same = |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
         if let Some(tracker) = self.trackers.get_mut(key).filter(is_same) {
             // Either the state lacks our last write, or a client has overwritten the status. Scan again to find out.
             if !tracker.reconcile(check, scan.applied_writes) {
@@ -312,13 +301,10 @@ impl Maintainer {
             self.probe_count += 1;
             let (number, inbox) = (self.probe_count, config.probe_results.clone());
             let is_local = self.is_on_loopback || split_key(&key).0.eq_ignore_ascii_case(&self.local_name);
-            let policy = AddressPolicy {
-                allows_all: tracker.plan.is_local && is_local,
-                nets: config.probe_networks.clone(),
-            };
+            let policy =
+                AddressPolicy { allows_all: tracker.plan.is_local && is_local, nets: config.probe_networks.clone() };
             let result_key = key.clone();
-            let on_done =
-                move |status, output| inbox.push(ProbeResult { key: result_key, number, status, output });
+            let on_done = move |status, output| inbox.push(ProbeResult { key: result_key, number, status, output });
             match tracker.start(&self.probe_slots, now, number, policy, on_done) {
                 Some(probe) => (hooks.probe)(probe),
                 None => _ = self.queue.insert((tracker.next_probe_at, key)),
@@ -328,8 +314,7 @@ impl Maintainer {
 
     /// Schedules the check's next probe. Returns the key, status and output to write, if any.
     fn on_probe_result(&mut self, now: Nanos, result: ProbeResult) -> Option<(Key, String, String)> {
-        let tracker =
-            self.trackers.get_mut(&result.key).filter(|tracker| tracker.in_flight == Some(result.number))?;
+        let tracker = self.trackers.get_mut(&result.key).filter(|tracker| tracker.in_flight == Some(result.number))?;
         (tracker.in_flight, tracker.next_probe_at) = (None, now.plus(tracker.plan.interval));
         self.queue.insert((tracker.next_probe_at, result.key.clone()));
         let (status, output) = tracker.record(now, result.status, &result.output)?;
@@ -344,39 +329,24 @@ impl Maintainer {
             let Some((node, service)) = tracker.plan.alias.clone() else { continue };
             let (status, output) =
                 alias::evaluate(&state, split_key(key), &node, &service, config.acl_mode != AclMode::Off);
-            updates.extend(
-                tracker.record(now, status, &output).map(|(status, output)| (key.clone(), status, output)),
-            );
+            updates.extend(tracker.record(now, status, &output).map(|(status, output)| (key.clone(), status, output)));
         }
         self.alias_scan = rest.next().map(|next| (state, next.clone()));
         self.write_results(updates, sessions);
     }
 
-    fn write_results<S>(
-        &mut self,
-        updates: Vec<(Key, String, String)>,
-        sessions: &mut impl SessionAccess<S>,
-    ) {
+    fn write_results<S>(&mut self, updates: Vec<(Key, String, String)>, sessions: &mut impl SessionAccess<S>) {
         for updates in updates.chunks(RESULTS_PER_COMMAND) {
             self.submitted += 1;
             let mut ops = Ops::new([0; 16], None);
             for (key, status, output) in updates {
-                self.trackers
-                    .get_mut(key)
-                    .into_iter()
-                    .for_each(|tracker| tracker.last_command = self.submitted);
+                self.trackers.get_mut(key).into_iter().for_each(|tracker| tracker.last_command = self.submitted);
                 let (node, id) = split_key(key);
                 let output = &output[..output.floor_char_boundary(OUTPUT_MAX + 512)];
-                ops.push(&Op::ProbeResult(
-                    &self.local_name,
-                    node,
-                    Check { id, status, output, ..Check::default() },
-                ));
+                ops.push(&Op::ProbeResult(&self.local_name, node, Check { id, status, output, ..Check::default() }));
             }
             sessions.with_door_context(|cx| {
-                cx.write(&catalog_write(WRITE), TOKEN_PROBE_RESULTS, |out| {
-                    out.extend_from_slice(&ops.payload)
-                });
+                cx.write(&catalog_write(WRITE), TOKEN_PROBE_RESULTS, |out| out.extend_from_slice(&ops.payload));
             });
         }
     }

@@ -119,12 +119,7 @@ fn put(
 }
 
 /// Validates a query's definition and appends the operation that stores it.
-pub fn put_definition(
-    object: &Map<String, Value>,
-    verb: Verb,
-    id: &Id,
-    ops: &mut Ops,
-) -> Result<(), ApiError> {
+pub fn put_definition(object: &Map<String, Value>, verb: Verb, id: &Id, ops: &mut Ops) -> Result<(), ApiError> {
     let invalid = |error: String| ApiError::new(400, format!("Request decode failed: {error}"));
     let text = |name| schema::text(object, name).map_err(invalid);
     let (name, session) = (text("Name")?, text("Session")?);
@@ -155,9 +150,9 @@ fn validate(fields: &Map<String, Value>, is_unbound: bool) -> Result<(), String>
     let nearest = failover["NearestN"].as_i64().unwrap_or(0);
     match () {
         () if is_unbound => Err("Must be bound to a session".into()),
-        () if fields["Token"] == REDACTED => Err(format!(
-            "Bad Token '{REDACTED}', it looks like a query definition with a redacted token was submitted"
-        )),
+        () if fields["Token"] == REDACTED => {
+            Err(format!("Bad Token '{REDACTED}', it looks like a query definition with a redacted token was submitted"))
+        }
         () if service["Service"] == "" => Err("Must provide a Service name to query".into()),
         () if nearest < 0 => Err(format!("Bad NearestN '{nearest}', must be >= 0")),
         () if is_non_empty("Targets") && (nearest != 0 || is_non_empty("Datacenters")) => {

@@ -103,12 +103,9 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     object.raw("ServiceTags", service.tags);
     let mut service_fields = parse_fields(service.body);
     // This endpoint always includes these fields, and shows missing metadata as an empty object.
-    for (name, default) in [
-        ("Kind", Value::from("")),
-        ("Port", 0.into()),
-        ("SocketPath", "".into()),
-        ("Meta", Map::new().into()),
-    ] {
+    for (name, default) in
+        [("Kind", Value::from("")), ("Port", 0.into()), ("SocketPath", "".into()), ("Meta", Map::new().into())]
+    {
         service_fields
             .entry(name)
             .and_modify(|value| {

@@ -82,10 +82,7 @@ impl RenewalBatcher {
                 }),
                 Some(_) => {
                     let mut reply = Reply::default();
-                    reply.set_error(ApiError::new(
-                        404,
-                        format!("Session id '{}' not found", format_uuid(&id)),
-                    ));
+                    reply.set_error(ApiError::new(404, format!("Session id '{}' not found", format_uuid(&id))));
                     Some(reply)
                 }
                 None => None,

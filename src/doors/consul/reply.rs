@@ -99,12 +99,7 @@ impl Reply {
     }
 
     /// Sets the index of the data's last change. If a blocking query has already seen it, waits for one of `notifications`.
-    pub fn block_on(
-        &mut self,
-        request: &Request,
-        index: u64,
-        notifications: &[Notification<'_>],
-    ) -> Progress {
+    pub fn block_on(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
         let index = index.max(1); // A client that received 0 would never block.
         self.index = Some(index);
         if request.index == 0 || request.is_wait_over || index > request.index {
@@ -132,10 +127,7 @@ impl Reply {
     }
 
     /// Writes the next part of a snapshot with `step`, which returns true after the last part.
-    pub fn write_archive(
-        &mut self,
-        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> bool,
-    ) -> Progress {
+    pub fn write_archive(&mut self, mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> bool) -> Progress {
         let is_last = step(self.archive.get_or_insert_default(), &mut self.body);
         if !self.body.is_empty() {
             self.cursor.has_started = true;
@@ -149,15 +141,9 @@ impl Reply {
     }
 
     /// Like `block_on`, for a record that does not exist. A query that waits for its creation keeps waiting.
-    pub fn block_on_missing(
-        &mut self,
-        request: &Request,
-        index: u64,
-        notifications: &[Notification<'_>],
-    ) -> Progress {
+    pub fn block_on_missing(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
         self.is_missing = true;
-        let index =
-            if request.was_missing && !request.is_wait_over { request.index.min(index) } else { index };
+        let index = if request.was_missing && !request.is_wait_over { request.index.min(index) } else { index };
         self.block_on(request, index, notifications)
     }
 
@@ -204,13 +190,7 @@ impl Reply {
     }
 
     /// Appends the complete response to `out`.
-    pub fn write(
-        &self,
-        request: &Request,
-        status: NodeStatus<'_>,
-        compressor: &mut Compressor,
-        out: &mut Vec<u8>,
-    ) {
+    pub fn write(&self, request: &Request, status: NodeStatus<'_>, compressor: &mut Compressor, out: &mut Vec<u8>) {
         let mut encoding = Encoding::new(request, self, true);
         let body = encoding.encode(compressor, &self.body, true);
         self.put_head(request, status, &encoding, out);
@@ -230,8 +210,7 @@ impl Reply {
         let encoding = encoding.get_or_insert_with(|| {
             let encoding = Encoding::new(request, self, false);
             self.put_head(request, status, &encoding, out);
-            let framing: &[u8] =
-                if request.is_http10 { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" };
+            let framing: &[u8] = if request.is_http10 { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" };
             out.extend_from_slice(framing);
             encoding
         });
@@ -259,9 +238,7 @@ impl Reply {
         }
         put_api_headers(status.acl_mode, out);
         match self.index {
-            Some(index) if self.is_unordered => {
-                http1::put_header(out, "X-Consul-Index", index.to_string().as_bytes())
-            }
+            Some(index) if self.is_unordered => http1::put_header(out, "X-Consul-Index", index.to_string().as_bytes()),
             Some(index) => self.put_read_headers(request, status, index, out),
             None => {}
         }
@@ -280,9 +257,7 @@ impl Reply {
     ) {
         let is_error = self.content_type == TEXT;
         if !is_error
-            && ["/v1/catalog/", "/v1/health/", "/v1/query/"]
-                .iter()
-                .any(|prefix| request.route.path.starts_with(prefix))
+            && ["/v1/catalog/", "/v1/health/", "/v1/query/"].iter().any(|prefix| request.route.path.starts_with(prefix))
         {
             let level = match () {
                 () if request.is_cached() => "leader",
@@ -298,10 +273,7 @@ impl Reply {
         out.extend_from_slice(b"\r\nX-Consul-Knownleader: ");
         out.extend_from_slice(known_leader);
         out.extend_from_slice(b"\r\nX-Consul-Lastcontact: ");
-        put_decimal(
-            out,
-            if request.is_stale { cluster_view.time_since_leader_contact(now).0 / 1_000_000 } else { 0 },
-        );
+        put_decimal(out, if request.is_stale { cluster_view.time_since_leader_contact(now).0 / 1_000_000 } else { 0 });
         out.extend_from_slice(b"\r\nX-Consul-Query-Backend: blocking-query\r\n");
         if request.is_cached() {
             out.extend_from_slice(b"X-Cache: HIT\r\nAge: 0\r\n");

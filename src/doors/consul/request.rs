@@ -17,8 +17,7 @@ const WAIT_MAX: Nanos = Nanos(600_000_000_000);
 const DEFAULT_WAIT: Nanos = Nanos(300_000_000_000);
 
 /// The routes that support `?cached` in Consul.
-const CACHED_ROUTES: &[&str] =
-    &["/v1/catalog/services", "/v1/catalog/service/", "/v1/health/service/", "/v1/query/"];
+const CACHED_ROUTES: &[&str] = &["/v1/catalog/services", "/v1/catalog/service/", "/v1/health/service/", "/v1/query/"];
 
 /// The permission that a route needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,10 +146,7 @@ fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> 
             () if !headers.get(header).is_empty() => format!("header: {header:?}"),
             () => continue,
         };
-        return Err(ApiError::new(
-            400,
-            format!("Invalid {kind} - {feature} are a Consul Enterprise feature"),
-        ));
+        return Err(ApiError::new(400, format!("Invalid {kind} - {feature} are a Consul Enterprise feature")));
     }
     Ok(())
 }
@@ -189,12 +185,8 @@ pub fn token_from_headers<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
 impl Request {
     pub fn memory_bytes(&self) -> usize {
         let agent = if let Via::Agent(name) = &self.via { name.len() } else { 0 };
-        let string_bytes =
-            self.path.len() + self.query.len() + self.token.len() + self.admin_token.len() + agent;
-        size_of::<Request>()
-            + string_bytes
-            + self.params.capacity() * size_of::<[u32; 3]>()
-            + self.body.capacity()
+        let string_bytes = self.path.len() + self.query.len() + self.token.len() + self.admin_token.len() + agent;
+        size_of::<Request>() + string_bytes + self.params.capacity() * size_of::<[u32; 3]>() + self.body.capacity()
     }
 
     pub fn new(
@@ -205,8 +197,7 @@ impl Request {
     ) -> Result<Request, ApiError> {
         let target = origin_form(http.target);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let path = percent_decode(path.as_bytes(), false)
-            .ok_or_else(|| ApiError::unrouted(400, "400 Bad Request"))?;
+        let path = percent_decode(path.as_bytes(), false).ok_or_else(|| ApiError::unrouted(400, "400 Bad Request"))?;
         if path.iter().any(|byte| *byte < b' ' || *byte == 0x7f) {
             return Err(ApiError::unrouted(400, ""));
         }
@@ -249,8 +240,7 @@ impl Request {
         };
         let query_token = request.param("token").filter(|token| !token.is_empty()).map(Cow::into_owned);
         request.token = query_token.unwrap_or_else(|| token_from_headers(http.headers).into_owned());
-        request.index =
-            request.number_param("index").map_err(|_| ApiError::new(400, "Invalid index"))?.unwrap_or(0);
+        request.index = request.number_param("index").map_err(|_| ApiError::new(400, "Invalid index"))?.unwrap_or(0);
         Ok(request)
     }
 
@@ -327,15 +317,13 @@ impl Request {
         let invalid = |text: String| ApiError::new(400, text);
         let mut max_stale = Nanos(0);
         if let Some(text) = self.param("max_stale").filter(|text| !text.is_empty()) {
-            max_stale = parse_duration_or_zero(&text)
-                .map_err(|_| invalid(format!("Invalid max_stale value {text:?}")))?;
+            max_stale =
+                parse_duration_or_zero(&text).map_err(|_| invalid(format!("Invalid max_stale value {text:?}")))?;
         }
         let allows_stale = self.has_param("stale") || max_stale > Nanos(0);
         for (is_set, name) in [(allows_stale, "stale"), (self.has_param("cached"), "cached")] {
             if is_set && self.has_param("consistent") {
-                return Err(invalid(format!(
-                    "Cannot specify ?{name} with ?consistent, conflicting semantics."
-                )));
+                return Err(invalid(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")));
             }
         }
         self.wait_timeout()?;
@@ -378,8 +366,7 @@ impl Request {
     /// caller, path, parameters and encoding. It omits `index` and `wait`.
     pub fn group_key(&self) -> Vec<u8> {
         let encoding = [self.accepts_gzip, self.accepts_text, self.is_http10, self.was_missing].map(u8::from);
-        let host =
-            if self.depends_on_host() { format!("{} {:?}", self.host.0, self.via) } else { String::new() };
+        let host = if self.depends_on_host() { format!("{} {:?}", self.host.0, self.via) } else { String::new() };
         let params = self.params().filter(|(name, _)| !matches!(*name, "index" | "wait"));
         let params = params.flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let mut group_key = encoding.to_vec();

@@ -16,8 +16,8 @@ use crate::progress::ReadResult;
 use crate::reply::Reply;
 use crate::request::{Endpoint, Permission, Request};
 use crate::{
-    acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv, login,
-    operator, queries, sessions, status, tokens, txn, unsupported,
+    acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv, login, operator,
+    queries, sessions, status, tokens, txn, unsupported,
 };
 
 #[derive(Debug)]
@@ -87,18 +87,8 @@ pub static ROUTES: &[Route] = &[
     route("PUT", "/v1/agent/check/deregister/", Permission(Service, ToWrite), ReadWrite(checks::deregister)),
     route("GET", "/v1/agent/checks", Permission(Service, ToRead), Read(checks::list)),
     route("PUT", "/v1/agent/service/register", Permission(Service, ToWrite), ReadWrite(services::register)),
-    route(
-        "PUT",
-        "/v1/agent/service/deregister/",
-        Permission(Service, ToWrite),
-        ReadWrite(services::deregister),
-    ),
-    route(
-        "PUT",
-        "/v1/agent/service/maintenance/",
-        Permission(Service, ToWrite),
-        ReadWrite(services::maintenance),
-    ),
+    route("PUT", "/v1/agent/service/deregister/", Permission(Service, ToWrite), ReadWrite(services::deregister)),
+    route("PUT", "/v1/agent/service/maintenance/", Permission(Service, ToWrite), ReadWrite(services::maintenance)),
     route("GET", "/v1/agent/service/", Permission(Service, ToRead), Read(services::read_service)),
     route("GET", "/v1/agent/services", Permission(Service, ToRead), Read(services::list)),
     route("GET", "/v1/agent/health/service/id/", Permission(Service, ToRead), Read(local::by_id)),
@@ -119,12 +109,7 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/coordinate/nodes", Permission(Node, ToRead), Read(coordinates::nodes)),
     route("GET", "/v1/coordinate/node/", Permission(Node, ToRead), Read(coordinates::node)),
     route("PUT", "/v1/coordinate/update", Permission(Node, ToWrite), Write(coordinates::update)),
-    route(
-        "GET",
-        "/v1/operator/raft/configuration",
-        Permission(Operator, ToRead),
-        Read(operator::configuration),
-    ),
+    route("GET", "/v1/operator/raft/configuration", Permission(Operator, ToRead), Read(operator::configuration)),
     route("DELETE", "/v1/operator/raft/peer", Permission(Operator, ToWrite), Members(operator::remove_peer)),
     route(
         "POST",
@@ -132,47 +117,17 @@ pub static ROUTES: &[Route] = &[
         Permission(Operator, ToWrite),
         Members(operator::transfer_leader),
     ),
-    route(
-        "GET",
-        "/v1/operator/autopilot/configuration",
-        Permission(Operator, ToRead),
-        Read(operator::autopilot),
-    ),
-    route(
-        "PUT",
-        "/v1/operator/autopilot/configuration",
-        Permission(Operator, ToWrite),
-        Write(operator::set_autopilot),
-    ),
-    route(
-        "GET",
-        "/v1/operator/autopilot/health",
-        Permission(Operator, ToRead),
-        Read(operator::server_health),
-    ),
-    route(
-        "GET",
-        "/v1/operator/autopilot/state",
-        Permission(Operator, ToRead),
-        Read(operator::autopilot_state),
-    ),
+    route("GET", "/v1/operator/autopilot/configuration", Permission(Operator, ToRead), Read(operator::autopilot)),
+    route("PUT", "/v1/operator/autopilot/configuration", Permission(Operator, ToWrite), Write(operator::set_autopilot)),
+    route("GET", "/v1/operator/autopilot/health", Permission(Operator, ToRead), Read(operator::server_health)),
+    route("GET", "/v1/operator/autopilot/state", Permission(Operator, ToRead), Read(operator::autopilot_state)),
     route("GET", "/v1/operator/keyring", Permission(Keyring, ToRead), Read(operator::keyring)),
     route("POST", "/v1/operator/keyring", Permission(Keyring, ToWrite), Read(operator::keyring)),
     route("PUT", "/v1/operator/keyring", Permission(Keyring, ToWrite), Read(operator::keyring)),
     route("DELETE", "/v1/operator/keyring", Permission(Keyring, ToWrite), Read(operator::keyring)),
     route("GET", "/v1/connect/ca/roots", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
-    route(
-        "GET",
-        "/v1/connect/ca/configuration",
-        Permission(Public, ToRead),
-        Local(unsupported::mesh_disabled),
-    ),
-    route(
-        "PUT",
-        "/v1/connect/ca/configuration",
-        Permission(Public, ToRead),
-        Local(unsupported::mesh_disabled),
-    ),
+    route("GET", "/v1/connect/ca/configuration", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
+    route("PUT", "/v1/connect/ca/configuration", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
     route("GET", "/v1/connect/intentions", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
     route("POST", "/v1/connect/intentions", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
     route("GET", "/v1/connect/intentions/", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
@@ -181,12 +136,7 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/health/connect/", Permission(Public, ToRead), Read(unsupported::mesh_instances)),
     route("GET", "/v1/health/ingress/", Permission(Public, ToRead), Read(unsupported::mesh_instances)),
     route("GET", "/v1/catalog/connect/", Permission(Public, ToRead), Read(unsupported::mesh_instances)),
-    route(
-        "GET",
-        "/v1/catalog/gateway-services/",
-        Permission(Public, ToRead),
-        Read(unsupported::mesh_instances),
-    ),
+    route("GET", "/v1/catalog/gateway-services/", Permission(Public, ToRead), Read(unsupported::mesh_instances)),
     route("GET", "/v1/discovery-chain/", Permission(Public, ToRead), Local(unsupported::discovery_chain)),
     route("POST", "/v1/discovery-chain/", Permission(Public, ToRead), Local(unsupported::discovery_chain)),
     route("GET", "/v1/config/", Permission(Public, ToRead), Read(unsupported::config_entries)),
@@ -240,12 +190,7 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/agent/monitor", Permission(Agent, ToRead), Local(monitor::stream_log)),
     route("GET", "/v1/agent/connect/ca/roots", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
     route("GET", "/v1/agent/connect/ca/leaf/", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
-    route(
-        "POST",
-        "/v1/agent/connect/authorize",
-        Permission(Public, ToRead),
-        Local(unsupported::mesh_disabled),
-    ),
+    route("POST", "/v1/agent/connect/authorize", Permission(Public, ToRead), Local(unsupported::mesh_disabled)),
     route("GET", "/v1/agent/version", Permission(Agent, ToRead), Local(agent::version)),
     route("PUT", "/v1/agent/reload", Permission(Agent, ToWrite), Local(agent::reload)),
     route("PUT", "/v1/agent/join/", Permission(Agent, ToWrite), Local(agent::join)),
@@ -271,10 +216,8 @@ pub fn find(method: &str, path: &[u8]) -> Result<Endpoint, ApiError> {
     {
         return Ok(Endpoint { index, method, path, permission });
     }
-    let allowed = std::iter::once("OPTIONS")
-        .chain(same_path().map(|(_, route)| route.method))
-        .collect::<Vec<_>>()
-        .join(",");
+    let allowed =
+        std::iter::once("OPTIONS").chain(same_path().map(|(_, route)| route.method)).collect::<Vec<_>>().join(",");
     Err(match method {
         "OPTIONS" => ApiError::options(allowed),
         _ => ApiError::method_not_allowed(method, allowed),
@@ -296,7 +239,8 @@ fn unknown_path_error(path: &[u8]) -> ApiError {
         return ApiError::redirect(&with_slash, "");
     }
     if path == b"/" {
-        let text = "Consul Agent: UI disabled. To enable, set ui_config.enabled=true in the agent configuration and restart.";
+        let text =
+            "Consul Agent: UI disabled. To enable, set ui_config.enabled=true in the agent configuration and restart.";
         return ApiError::unrouted(200, text);
     }
     let is_api_path = path.windows(4).any(|part| part == b"/v1/");
@@ -304,9 +248,7 @@ fn unknown_path_error(path: &[u8]) -> ApiError {
         404,
         match is_api_path {
             true => "Invalid URL path: not a recognized HTTP API endpoint\n",
-            false => {
-                "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n"
-            }
+            false => "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n",
         },
     )
 }

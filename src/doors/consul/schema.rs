@@ -46,8 +46,7 @@ const fn field(name: &'static str, kind: FieldType) -> Field {
 }
 
 /// A node's fields, except `ID`, `Node` and `Address`.
-pub const NODE: &[Field] =
-    &[field("Datacenter", Text), field("TaggedAddresses", StringMap), field("Meta", StringMap)];
+pub const NODE: &[Field] = &[field("Datacenter", Text), field("TaggedAddresses", StringMap), field("Meta", StringMap)];
 
 const ADDRESS: &[Field] = &[field("Address", Text), field("Port", Number)];
 const WEIGHTS: &[Field] = &[field("Passing", NumberOr(1)), field("Warning", NumberOr(1))];
@@ -165,8 +164,7 @@ const SERVICE_QUERY: &[Field] = &[
     field("Peer", Text),
 ];
 
-const FAILOVER: &[Field] =
-    &[field("NearestN", Number), field("Datacenters", List), field("Targets", Any("null"))];
+const FAILOVER: &[Field] = &[field("NearestN", Number), field("Datacenters", List), field("Targets", Any("null"))];
 
 pub const AUTOPILOT: &[Field] = &[
     field("CleanupDeadServers", WithDefault(&Bool, "true")),
@@ -260,11 +258,7 @@ pub fn normalize(schema: &'static [Field], object: &Map<String, Value>) -> Resul
     Ok(String::from_utf8(out).expect("JSON is text"))
 }
 
-fn put_object(
-    schema: &'static [Field],
-    object: &Map<String, Value>,
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
+fn put_object(schema: &'static [Field], object: &Map<String, Value>, out: &mut Vec<u8>) -> Result<(), String> {
     let mut fields = ObjectWriter::begin(out);
     for Field { name, kind } in schema {
         let value = get(object, name);
@@ -382,11 +376,7 @@ pub fn decode(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
 }
 
 /// Builds a record's body and appends a `Hash` field that covers the body and `extra_parts`.
-pub fn hashed_body(
-    schema: &'static [Field],
-    object: &Value,
-    extra_parts: &[&[u8]],
-) -> Result<String, String> {
+pub fn hashed_body(schema: &'static [Field], object: &Value, extra_parts: &[&[u8]]) -> Result<String, String> {
     let mut body = normalize(schema, object.as_object().unwrap_or(&Map::new()))?;
     let mut hash = Context::new(&SHA256);
     hash.update(body.as_bytes());
@@ -398,11 +388,7 @@ pub fn hashed_body(
 /// The body of a node's record. Its size is limited, because responses repeat it for each service of the node.
 pub fn node_body(object: &Map<String, Value>) -> Result<String, String> {
     let body = normalize(NODE, object)?;
-    if body.len() > 64 << 10 {
-        Err("a node's metadata and addresses may have at most 64 KiB".into())
-    } else {
-        Ok(body)
-    }
+    if body.len() > 64 << 10 { Err("a node's metadata and addresses may have at most 64 KiB".into()) } else { Ok(body) }
 }
 
 #[cfg(test)]
@@ -420,22 +406,18 @@ mod tests {
             r#""Datacenter":"","TaggedAddresses":null,"Meta":{"a":"b"}"#
         );
         let service =
-            normalize_json(SERVICE, r#"{"port":8,"enable_tag_override":true,"Weights":{"Passing":3}}"#)
-                .unwrap();
+            normalize_json(SERVICE, r#"{"port":8,"enable_tag_override":true,"Weights":{"Passing":3}}"#).unwrap();
         assert!(
             service.contains(r#""Port":8,"Weights":{"Passing":3,"Warning":1},"EnableTagOverride":true"#),
             "{service}"
         );
-        assert!(
-            normalize_json(SERVICE, r#"{"Port":"x"}"#).unwrap_err().contains("cannot unmarshal string into")
-        );
+        assert!(normalize_json(SERVICE, r#"{"Port":"x"}"#).unwrap_err().contains("cannot unmarshal string into"));
     }
 
     #[test]
     fn durations_are_formatted_like_go() {
         let check =
-            normalize_json(CHECK, r#"{"Definition":{"Interval":"90s","Timeout":1500000000,"TTL":"0s"}}"#)
-                .unwrap();
+            normalize_json(CHECK, r#"{"Definition":{"Interval":"90s","Timeout":1500000000,"TTL":"0s"}}"#).unwrap();
         assert!(check.ends_with(r#""Definition":{"Interval":"1m30s","Timeout":"1.5s"}"#), "{check}");
     }
 }

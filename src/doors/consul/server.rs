@@ -120,23 +120,14 @@ impl quorate_door::Server for Server {
             acl_mode: args.consul_acl.unwrap_or_default(),
             management_token_file: args.consul_acl_initial_management.clone(),
             bootstrap_reset_index: args.consul_acl_reset.unwrap_or(0),
-            per_address_max: args
-                .consul_per_address
-                .or(widest_address.map(default_conns_per_address))
-                .unwrap_or(0),
+            per_address_max: args.consul_per_address.or(widest_address.map(default_conns_per_address)).unwrap_or(0),
             ..Config::default()
         };
         if config.acl_mode == AclMode::Off && config.management_token_file.is_some() {
-            return Err(config_error(
-                "consul-acl-initial-management",
-                "it needs --consul-acl deny, or allow",
-            ));
+            return Err(config_error("consul-acl-initial-management", "it needs --consul-acl deny, or allow"));
         }
         let plain = address.map(|address| (LISTENER, address));
-        Ok((
-            plain.into_iter().chain(args.consul_tls.map(|address| (TLS_LISTENER, address))).collect(),
-            config,
-        ))
+        Ok((plain.into_iter().chain(args.consul_tls.map(|address| (TLS_LISTENER, address))).collect(), config))
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {

@@ -127,12 +127,7 @@ impl Session {
             Pending::Forwarded(forwarded) => (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes()),
         };
         let parked = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
-        Usage {
-            requests: request + self.requests.memory_bytes(),
-            responses,
-            watches: 0,
-            blocking_queries: parked,
-        }
+        Usage { requests: request + self.requests.memory_bytes(), responses, watches: 0, blocking_queries: parked }
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {

@@ -93,9 +93,7 @@ fn respond_created(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) ->
 fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
-        Value::String(text) => {
-            parse_duration_or_zero(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0
-        }
+        Value::String(text) => parse_duration_or_zero(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0,
         Value::Number(number) => number.as_f64().unwrap_or(0.0) as u64,
         other => return Err(format!("json: cannot unmarshal {other} into Go struct field .LockDelay")),
     };
@@ -107,14 +105,10 @@ fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
     if ttl.is_empty() {
         return Ok(Nanos(0));
     }
-    let invalid_ttl =
-        |_| ApiError::new(500, format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
+    let invalid_ttl = |_| ApiError::new(500, format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
     let duration = parse_duration_or_zero(ttl).map_err(invalid_ttl)?;
     if duration.0 > 0 && !(10 * SECOND..=86_400 * SECOND).contains(&duration.0) {
-        return Err(ApiError::new(
-            500,
-            format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", duration.0),
-        ));
+        return Err(ApiError::new(500, format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", duration.0)));
     }
     Ok(duration)
 }
@@ -175,8 +169,7 @@ pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult
 pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let id = parse_uuid(request.required_name("Missing session")?);
     let entry = id.and_then(|id| Some((id, state.session(&id)?)));
-    let (index, notifications) =
-        (state.topic_index(Topic::Sessions), [Notification::Topic(Topic::Sessions as u8)]);
+    let (index, notifications) = (state.topic_index(Topic::Sessions), [Notification::Topic(Topic::Sessions as u8)]);
     match entry {
         Some(_) => ready!(reply.block_on(request, index, &notifications)),
         None => ready!(reply.block_on_missing(request, index, &notifications)),
@@ -186,23 +179,13 @@ pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     Ok(Progress::Done)
 }
 
-pub fn list_for_node(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn list_for_node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let node = request.required_name("Missing node name")?;
-    ready!(reply.block_on(
-        request,
-        state.topic_index(Topic::Sessions),
-        &[Notification::Topic(Topic::Sessions as u8)]
-    ));
+    ready!(reply.block_on(request, state.topic_index(Topic::Sessions), &[Notification::Topic(Topic::Sessions as u8)]));
     let source = ListSource::by_names(state, TableId::SessionBindings, &[node, ""]);
     reply.list(request, &[], &source, |rows, key, _| {
         if let Some(id) = key.last_chunk()
-            && let Some(session) =
-                state.session(id).filter(|session| context.can_read(Resource::Session, session.node))
+            && let Some(session) = state.session(id).filter(|session| context.can_read(Resource::Session, session.node))
         {
             rows.add(|out| put_session(out, id, &session));
         }
@@ -210,14 +193,9 @@ pub fn list_for_node(
 }
 
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(reply.block_on(
-        request,
-        state.topic_index(Topic::Sessions),
-        &[Notification::Topic(Topic::Sessions as u8)]
-    ));
+    ready!(reply.block_on(request, state.topic_index(Topic::Sessions), &[Notification::Topic(Topic::Sessions as u8)]));
     reply.list(request, &[], &ListSource::by_names(state, TableId::Sessions, &[]), |rows, id, record| {
-        let session =
-            Session::open(record).filter(|session| context.can_read(Resource::Session, session.node));
+        let session = Session::open(record).filter(|session| context.can_read(Resource::Session, session.node));
         if let (Some(id), Some(session)) = (id.last_chunk(), session) {
             rows.add(|out| put_session(out, id, &session));
         }

@@ -15,8 +15,6 @@ pub fn leader(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResu
 }
 
 pub fn peers(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    put_list(&mut reply.body, &context.cluster_view.members, |out, member| {
-        put_text(out, display_address(member))
-    });
+    put_list(&mut reply.body, &context.cluster_view.members, |out, member| put_text(out, display_address(member)));
     Ok(Progress::Done)
 }

@@ -50,8 +50,9 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     let grant = Grant { policies: &policies, roles: &roles, rules: &rules, body: &body, ..Grant::default() };
     let expires_ms = match text("ExpirationTime")? {
         "" => 0,
-        time => date::parse(time)
-            .ok_or_else(|| server_error(format!("ExpirationTime {time:?} is not a valid date")))?,
+        time => {
+            date::parse(time).ok_or_else(|| server_error(format!("ExpirationTime {time:?} is not a valid date")))?
+        }
     };
     let ttl = schema::parse_duration(schema::get(fields, "ExpirationTTL"))
         .ok_or_else(|| server_error("invalid ExpirationTTL"))?;
@@ -68,18 +69,12 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     if ttl.0 > 0 && expires_ms > 0 {
         return Err(server_error("Token Expiration TTL and Expiration Time cannot both be set"));
     }
-    let id =
-        if accessor.is_empty() { ops.new_id } else { validate_client_id("AccessorID", accessor, state)? };
+    let id = if accessor.is_empty() { ops.new_id } else { validate_client_id("AccessorID", accessor, state)? };
     let secret = match secret {
         "" => context.config.secrets.derive(&ops.new_id),
         secret => format_uuid(&validate_client_id("SecretID", secret, state)?),
     };
-    ops.push(&Op::Grant(
-        Verb::Cas,
-        AclKind::Token,
-        id,
-        Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant },
-    ));
+    ops.push(&Op::Grant(Verb::Cas, AclKind::Token, id, Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant }));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
@@ -90,18 +85,11 @@ fn validate_client_id(field: &str, text: &str, state: &State) -> Result<Id, ApiE
     if id[..15] == [0; 15] {
         return Err(invalid("- UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved"));
     }
-    let is_taken =
-        state.grant(AclKind::Token, &id).is_some() || state.grant_id_by_name(AclKind::Token, text).is_some();
+    let is_taken = state.grant(AclKind::Token, &id).is_some() || state.grant_id_by_name(AclKind::Token, text).is_some();
     if is_taken { Err(invalid("is already in use")) } else { Ok(id) }
 }
 
-fn clone_token(
-    request: &Request,
-    path: &[u8],
-    context: &Context<'_>,
-    state: &State,
-    ops: &mut Ops,
-) -> WriteResult {
+fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let id = std::str::from_utf8(path).ok().and_then(parse_uuid);
     let old = id.and_then(|id| state.grant(AclKind::Token, &id)).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
     let overrides: Value = serde_json::from_slice(&request.body).unwrap_or_default();
@@ -109,12 +97,10 @@ fn clone_token(
     if fields.contains_key("AuthMethod") {
         return Err(server_error("Cannot clone a token created from an auth method"));
     }
-    if let Some(description) = overrides["Description"].as_str().filter(|description| !description.is_empty())
-    {
+    if let Some(description) = overrides["Description"].as_str().filter(|description| !description.is_empty()) {
         fields.insert("Description".into(), description.into());
     }
-    let body =
-        hashed_body(schema::TOKEN, &fields.into(), &[old.policies, old.roles]).map_err(server_error)?;
+    let body = hashed_body(schema::TOKEN, &fields.into(), &[old.policies, old.roles]).map_err(server_error)?;
     let name = context.config.secrets.derive(&ops.new_id);
     let grant = Grant { name: &name, body: &body, ttl: 0, ..old };
     ops.push(&Op::Grant(Verb::Cas, AclKind::Token, ops.new_id, grant));
@@ -124,15 +110,13 @@ fn clone_token(
 /// Deletes a token, policy or role.
 fn delete(kind: AclKind, request: &Request, state: &State, ops: &mut Ops) -> WriteResult {
     let kind_name = ["policy", "role", "token"][kind as usize];
-    let id = parse_uuid(
-        request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?,
-    );
+    let id =
+        parse_uuid(request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?);
     let old = id.and_then(|id| Some((id, state.grant(kind, &id)?)));
     let (id, old) = old.ok_or_else(|| ApiError::new(404, format!("Cannot find {kind_name} to delete")))?;
     if id[..15] == [0; 15] {
         let is_policy = kind == AclKind::Policy;
-        let target =
-            if is_policy { format!("builtin {} policy", old.name) } else { "anonymous token".into() };
+        let target = if is_policy { format!("builtin {} policy", old.name) } else { "anonymous token".into() };
         return Err(server_error(format!("Delete operation not permitted on the {target}")));
     }
     if kind == AclKind::Token && old.name == request.token {
@@ -164,20 +148,13 @@ fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Op
 
 /// Creates the first management token. This succeeds only once, unless the operator configures the reset index.
 pub fn bootstrap(_: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let (last_index, reset_index) =
-        (state.topic_index(Topic::Bootstrap), context.config.bootstrap_reset_index);
+    let (last_index, reset_index) = (state.topic_index(Topic::Bootstrap), context.config.bootstrap_reset_index);
     if last_index > 0 && reset_index > 0 && last_index != reset_index {
-        let text =
-            format!("Invalid bootstrap reset index (specified {reset_index}, reset index: {last_index})");
+        let text = format!("Invalid bootstrap reset index (specified {reset_index}, reset index: {last_index})");
         return Err(server_error(text));
     }
     let last_index = if last_index == reset_index { last_index } else { 0 };
-    push_bootstrap(
-        last_index,
-        &context.config.secrets.derive(&ops.new_id),
-        "Bootstrap Token (Global Management)",
-        ops,
-    );
+    push_bootstrap(last_index, &context.config.secrets.derive(&ops.new_id), "Bootstrap Token (Global Management)", ops);
     Ok(WritePlan::Commit(respond_bootstrapped))
 }
 

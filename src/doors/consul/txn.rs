@@ -90,8 +90,7 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
             return Err(parse_error(message));
         };
         let name = schema::text(fields, "Verb").map_err(parse_error)?;
-        let Some(verb) = parse_verb(name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8)
-        else {
+        let Some(verb) = parse_verb(name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8) else {
             failures.push((index as u32, format!("unknown {kind} verb {name:?}")));
             continue;
         };
@@ -100,12 +99,7 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
             "KV" => parse_key_op(verb, fields, ops)?,
             "Node" => parse_node_op(verb, fields, context.datacenter(), ops)?,
             "Service" => parse_service_op(verb, fields, ops)?,
-            _ => parse_check_op(
-                verb,
-                fields,
-                Registrant { is_local: false, ..context.registrant(request) },
-                ops,
-            )?,
+            _ => parse_check_op(verb, fields, Registrant { is_local: false, ..context.registrant(request) }, ops)?,
         };
         failures.extend(result.err().map(|error| (index as u32, error)));
     }
@@ -122,8 +116,7 @@ fn decode_error(error: String) -> ApiError {
 fn parse_key_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
     let key = schema::text(fields, "Key").map_err(decode_error)?;
     let value = schema::text(fields, "Value").map_err(decode_error)?;
-    let value =
-        STANDARD.decode(value).map_err(|error| decode_error(format!("illegal base64 data: {error}")))?;
+    let value = STANDARD.decode(value).map_err(|error| decode_error(format!("illegal base64 data: {error}")))?;
     if value.len() > VALUE_MAX {
         let text = format!("Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)", value.len());
         return Err(ApiError::new(413, text));
@@ -175,12 +168,7 @@ fn parse_service_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> P
     Ok(Ok(()))
 }
 
-fn parse_check_op(
-    verb: Verb,
-    fields: &Map<String, Value>,
-    registrant: Registrant,
-    ops: &mut Ops,
-) -> ParsedOp {
+fn parse_check_op(verb: Verb, fields: &Map<String, Value>, registrant: Registrant, ops: &mut Ops) -> ParsedOp {
     let (check, modify) = operand(fields, "Check");
     let node = schema::text(&check, "Node").map_err(decode_error)?;
     let parts = CheckParts::parse(&check, registrant)?;
@@ -232,12 +220,7 @@ fn respond(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<
 }
 
 /// Runs a read-only transaction. Like a list, its response is written over several turns, as fast as the client reads.
-pub fn run_read_only(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     if !reply.cursor.has_started {
         let mut ops = Ops::without_header();
         parse_ops(request, context, &mut ops)?;

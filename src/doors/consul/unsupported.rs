@@ -46,12 +46,7 @@ const CONFIG_ENTRY_KINDS: &[&str] = &[
     "exported-services",
 ];
 
-pub fn config_entries(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn config_entries(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let path = std::str::from_utf8(request.key()).unwrap_or_default();
     let (kind, name) = path.split_once('/').unwrap_or((path, ""));
     if !kind.is_empty() && !CONFIG_ENTRY_KINDS.contains(&kind) {

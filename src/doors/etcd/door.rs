@@ -7,8 +7,7 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::exchange::ToMover;
 use quorate_door::{
-    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode,
-    Usage,
+    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage,
 };
 use quorate_realms::kv::ops::reply_flag;
 use quorate_realms::reply::{Reply, Status};
@@ -29,21 +28,9 @@ impl Door for Etcd {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec {
-            name: "etcd",
-            tls: TlsMode::ClientAuth,
-            http2: true,
-            dev_port: Some(2379),
-            datagrams: false,
-        },
+        ListenerSpec { name: "etcd", tls: TlsMode::ClientAuth, http2: true, dev_port: Some(2379), datagrams: false },
         ListenerSpec { name: "etcd", tls: TlsMode::Off, http2: true, dev_port: None, datagrams: false },
-        ListenerSpec {
-            name: "metrics",
-            tls: TlsMode::ClientAuth,
-            http2: true,
-            dev_port: None,
-            datagrams: false,
-        },
+        ListenerSpec { name: "metrics", tls: TlsMode::ClientAuth, http2: true, dev_port: None, datagrams: false },
         ListenerSpec { name: "metrics", tls: TlsMode::Off, http2: true, dev_port: None, datagrams: false },
     ];
 
@@ -76,8 +63,7 @@ impl Door for Etcd {
 
     fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
         let caller = Caller { conn: Some(cx.conn), token };
-        if !matches!(result, ReadResult::Reply(reply) if token & TOKEN_V2_API == 0 && self.try_forward(caller, reply))
-        {
+        if !matches!(result, ReadResult::Reply(reply) if token & TOKEN_V2_API == 0 && self.try_forward(caller, reply)) {
             session.on_read_result(self, cx, token, result);
         }
     }
@@ -111,10 +97,7 @@ impl Door for Etcd {
         }
         if cx.cluster_view().level >= LEVEL && !std::mem::replace(&mut self.has_announced, true) {
             announce(cx, &self.config);
-            self.config
-                .storage_policy
-                .into_iter()
-                .for_each(|policy| status::propose_storage_policy(cx, policy));
+            self.config.storage_policy.into_iter().for_each(|policy| status::propose_storage_policy(cx, policy));
         }
     }
 
@@ -150,9 +133,7 @@ impl Door for Etcd {
         }
         let has_jwt = self.config.jwt.is_some();
         for (caller, hash) in self.passwords.take_results(self.edge_index) {
-            sessions.with_session(caller.conn, |session, cx| {
-                session.on_job_done(cx, caller.stream, hash, has_jwt)
-            });
+            sessions.with_session(caller.conn, |session, cx| session.on_job_done(cx, caller.stream, hash, has_jwt));
         }
         while self.v2_waiters.has_woken() && sessions.has_budget(0) {
             let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };
@@ -166,12 +147,7 @@ impl Door for Etcd {
         }
     }
 
-    fn on_internal_outcome(
-        &mut self,
-        token: u64,
-        outcome: Outcome<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         let reply = if let Outcome::Done { reply, .. } = outcome { Some(reply) } else { None };
         if token & TOKEN_MOVER != 0 {
             self.relays.send(ToMover::Outcome { id: token as u32, reply: reply.map(<[u8]>::to_vec) });
@@ -180,12 +156,7 @@ impl Door for Etcd {
         }
     }
 
-    fn on_internal_read(
-        &mut self,
-        token: u64,
-        result: ReadResult<'_>,
-        _sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_read(&mut self, token: u64, result: ReadResult<'_>, _sessions: &mut impl SessionAccess<Session>) {
         self.respond_to_mover(token as u32, result);
     }
 
@@ -234,8 +205,7 @@ impl Etcd {
     fn on_key_created(&mut self, id: u32, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         let Some(PendingKey { conn, stream, user, key }) = self.pending_keys.remove(&id) else { return };
         let mut is_waiting = false;
-        sessions
-            .with_session(conn, |session, cx| is_waiting = session.on_key_created(self, cx, stream, outcome));
+        sessions.with_session(conn, |session, cx| is_waiting = session.on_key_created(self, cx, stream, outcome));
         if let Some(created) = created_revision(outcome).filter(|_| !is_waiting) {
             sessions.with_door_context(|cx| OrphanedKey { key, create_revision: created, user }.remove(cx));
         }

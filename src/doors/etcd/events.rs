@@ -70,14 +70,10 @@ impl Session {
                         }
                     }
                 },
-                Ok(Event::Data { stream, bytes, end_stream })
-                    if self.conn().http_streams.contains_key(&stream) =>
-                {
+                Ok(Event::Data { stream, bytes, end_stream }) if self.conn().http_streams.contains_key(&stream) => {
                     self.on_body(door, cx, stream, bytes, end_stream);
                 }
-                Ok(Event::Data { stream, bytes, end_stream }) => {
-                    self.on_data(door, cx, stream, bytes, end_stream)
-                }
+                Ok(Event::Data { stream, bytes, end_stream }) => self.on_data(door, cx, stream, bytes, end_stream),
                 Ok(Event::Reset { stream }) => self.cancel(door, cx, stream),
                 Ok(Event::WindowUpdate) => has_window = true, // Flush once after the loop: there may be many updates.
                 Ok(Event::StreamRefused) => door.metrics.limits.streams_refused.add(1),
@@ -110,8 +106,7 @@ impl Session {
     /// Cleans up after the connection has closed. Returns the lock and election keys to delete.
     pub fn on_closed(&mut self, v2_waiters: &mut V2Waiters, id: ConnId) -> Vec<OrphanedKey> {
         let Some(conn) = &mut self.conn else { return Vec::new() };
-        let waiters =
-            conn.http_streams.iter_mut().filter_map(|(stream, http)| http.v2_request()?.waiter(id, *stream));
+        let waiters = conn.http_streams.iter_mut().filter_map(|(stream, http)| http.v2_request()?.waiter(id, *stream));
         waiters.for_each(|waiter| v2_waiters.remove(&waiter));
         let streams: Vec<u32> = conn.server.calls_mut().map(|(stream, _)| stream).collect();
         streams.into_iter().for_each(|stream| conn.record_call_end(None, stream, code::CANCELED));
@@ -159,9 +154,7 @@ impl Session {
             return self.on_lookup(door, cx, stream, token & PRECHECK != 0, reply_bytes);
         }
         let result = match response {
-            ReadResult::Reply(response) if token & PRECHECK != 0 => {
-                self.on_precheck(door, cx, stream, response)
-            }
+            ReadResult::Reply(response) if token & PRECHECK != 0 => self.on_precheck(door, cx, stream, response),
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
             ReadResult::KvView(view) => self.on_view(cx, stream, view),
             ReadResult::MemberChange(verdict) => self.on_member_change_result(door, cx, stream, verdict),
@@ -202,8 +195,7 @@ impl Session {
                 expired.push((stream, NO_LEADER));
             } else {
                 let awaits_leader = call.requires_leader && !cx.is_serving;
-                let timeout =
-                    if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
+                let timeout = if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
                 next_deadline = next_deadline.min(call.deadline).min(timeout);
             }
             if let Phase::RangeScan(scan) = &mut call.phase {

@@ -69,15 +69,10 @@ impl Etcd {
             RelayResult::Reply(reply) => Outcome::Done { index: Index(0), reply },
             RelayResult::Unknown => Outcome::Unknown,
             RelayResult::Retry | RelayResult::CaughtUp => {
-                let consistency = if *result == RelayResult::CaughtUp {
-                    Consistency::Local
-                } else {
-                    Consistency::Linearizable
-                };
+                let consistency =
+                    if *result == RelayResult::CaughtUp { Consistency::Local } else { Consistency::Linearizable };
                 match conn {
-                    Some(conn) => {
-                        _ = sessions.with_session(conn, |_, cx| reissue(cx, token, request, consistency))
-                    }
+                    Some(conn) => _ = sessions.with_session(conn, |_, cx| reissue(cx, token, request, consistency)),
                     None if request.kind == ops::RENEW => self.renewals.requeue(token),
                     None => sessions.with_door_context(|cx| reissue(cx, token, request, consistency)),
                 }

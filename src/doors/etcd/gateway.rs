@@ -34,8 +34,7 @@ fn not_found() -> Route {
 /// The part of etcd's `/debug/vars` that applies here.
 fn debug_vars(cx: &Cx<'_>) -> String {
     let (cluster_view, header) = (cx.cluster_view(), Header::new(cx.cluster_view()));
-    let state =
-        if cluster_view.leader == Some(cluster_view.node_id) { "StateLeader" } else { "StateFollower" };
+    let state = if cluster_view.leader == Some(cluster_view.node_id) { "StateLeader" } else { "StateFollower" };
     let leader = cluster_view.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
     let status = json!({
         "id": format!("{:x}", header.member),
@@ -181,8 +180,7 @@ impl Session {
         } else {
             None
         };
-        let http =
-            HttpStream { route, body: Vec::new(), is_head: verb == "HEAD", headers: cors_headers(origin) };
+        let http = HttpStream { route, body: Vec::new(), is_head: verb == "HEAD", headers: cors_headers(origin) };
         self.conn().http_streams.insert(stream, http);
         self.on_request(door, cx, stream, RequestHeaders::from_gateway(method, token), end_stream);
         if let Some((status, content_type, text)) = response {
@@ -214,11 +212,7 @@ impl Session {
             _ => return,
         };
         if body.len() + bytes.len() > BODY_MAX {
-            return self.reject(
-                cx,
-                stream,
-                &rpc_error(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"),
-            );
+            return self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"));
         }
         body.extend_from_slice(bytes);
         if !end && !is_websocket {
@@ -241,13 +235,7 @@ impl Session {
     }
 
     /// Handles the read result for a probe or scrape. `response` is `None` if no quorum confirmed the read.
-    pub(crate) fn on_probe_read(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        response: Option<&[u8]>,
-    ) {
+    pub(crate) fn on_probe_read(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, response: Option<&[u8]>) {
         let Some(http) = self.conn().http_streams.get(&stream) else { return };
         if let Route::Metrics = http.route {
             let scrape = Scrape::new(cx.cluster_view(), cx.applied().0, response.unwrap_or_default());

@@ -79,15 +79,12 @@ impl JwtOptions {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             match key {
                 "sign-method" => {
-                    let names = ASYMMETRIC_METHODS
-                        .iter()
-                        .map(|pair| pair.0)
-                        .chain(HMAC_METHODS.iter().map(|entry| entry.0));
+                    let names =
+                        ASYMMETRIC_METHODS.iter().map(|pair| pair.0).chain(HMAC_METHODS.iter().map(|entry| entry.0));
                     let methods: Vec<_> = names.collect();
                     let method_name = methods.iter().find(|name| **name == value);
-                    options.method = method_name.ok_or_else(|| {
-                        format!("unknown sign-method {value:?}; use one of {}", methods.join(", "))
-                    })?;
+                    options.method = method_name
+                        .ok_or_else(|| format!("unknown sign-method {value:?}; use one of {}", methods.join(", ")))?;
                 }
                 "pub-key" => options.public_key_path = Some(value.into()),
                 "priv-key" => options.private_key_path = Some(value.into()),
@@ -101,9 +98,7 @@ impl JwtOptions {
             }
         }
         match &options {
-            JwtOptions { method: "", .. } => {
-                Err("sign-method is missing; add sign-method=RS256, for example".into())
-            }
+            JwtOptions { method: "", .. } => Err("sign-method is missing; add sign-method=RS256, for example".into()),
             JwtOptions { private_key_path: None, public_key_path, method, .. }
                 if public_key_path.is_none() || method.starts_with('H') =>
             {
@@ -133,14 +128,12 @@ impl Jwt {
             let key = Key::Secret(hmac::Key::new(*algorithm, private.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
-        let pair =
-            ASYMMETRIC_METHODS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
+        let pair = ASYMMETRIC_METHODS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
         let (_, scheme) = *pair;
         let private = private.map(|pem| {
-            let key = PrivateKeyDer::from_pem_slice(pem)
-                .map_err(|error| format!("priv-key cannot be read: {error}"))?;
             let key =
-                any_supported_type(&key).map_err(|error| format!("priv-key is not supported: {error}"))?;
+                PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("priv-key cannot be read: {error}"))?;
+            let key = any_supported_type(&key).map_err(|error| format!("priv-key is not supported: {error}"))?;
             let supports_scheme = key.choose_scheme(&[scheme]).is_some();
             if supports_scheme { Ok(key) } else { Err(format!("priv-key is not a key for {method}")) }
         });
@@ -152,17 +145,14 @@ impl Jwt {
                 Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
             };
             let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(from_certificate);
-            let info =
-                info.ok_or("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")?;
+            let info = info.ok_or("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")?;
             public_key(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
         });
         let public = match (derived_key, configured_key.transpose()?) {
             (Some(derived_key), Some(configured_key)) if derived_key != configured_key => {
                 return Err("pub-key does not match priv-key".into());
             }
-            (derived_key, configured_key) => {
-                derived_key.or(configured_key).ok_or("set pub-key or priv-key")?
-            }
+            (derived_key, configured_key) => derived_key.or(configured_key).ok_or("set pub-key or priv-key")?,
         };
         let private = private.map(|key| (key, scheme));
         let key = Key::Pair { public, private };
@@ -171,8 +161,7 @@ impl Jwt {
 
     /// Issues a token. Returns `None` if there is no private key.
     pub fn sign(&self, username: &str, revision: u64) -> Option<Vec<u8>> {
-        let claims =
-            json!({ "username": username, "revision": revision, "exp": (self.clock)() / 1000 + self.ttl_s });
+        let claims = json!({ "username": username, "revision": revision, "exp": (self.clock)() / 1000 + self.ttl_s });
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let text = format!("{}.{}", encode(&header), encode(&claims));
@@ -181,11 +170,7 @@ impl Jwt {
             Key::Pair { private, .. } => {
                 let (key, scheme) = private.as_ref()?;
                 let signature = key.choose_scheme(&[*scheme])?.sign(text.as_bytes()).ok()?;
-                if self.method.starts_with("ES") {
-                    der_to_fixed_width(&signature, self.method)?
-                } else {
-                    signature
-                }
+                if self.method.starts_with("ES") { der_to_fixed_width(&signature, self.method)? } else { signature }
             }
         };
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)).into_bytes())
@@ -255,23 +240,18 @@ mod tests {
             ("EdDSA", include_str!("tests/ed.pem"), include_str!("tests/ed.pub.pem")),
         ] {
             let (private, public) = (Some(private.as_bytes()), Some(public.as_bytes()));
-            let signer =
-                jwt(&format!("jwt,sign-method={method},priv-key=f,pub-key=f"), public, private, || {
-                    1000 * NOW
-                });
+            let signer = jwt(&format!("jwt,sign-method={method},priv-key=f,pub-key=f"), public, private, || 1000 * NOW);
             let verifier = jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * NOW);
             let token = signer.sign("ann", 7).unwrap();
-            let expected =
-                Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW + DEFAULT_TTL_S });
+            let expected = Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW + DEFAULT_TTL_S });
             assert_eq!(
                 (verifier.verify(&token), signer.verify(&token)),
                 (expected, unverified_claims(&token)),
                 "{method}"
             );
             assert_eq!(verifier.sign("ann", 7), None);
-            let late_verifier = jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || {
-                1000 * (NOW + DEFAULT_TTL_S)
-            });
+            let late_verifier =
+                jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * (NOW + DEFAULT_TTL_S));
             assert_eq!(late_verifier.verify(&token), None, "it has ended");
             for index in 0..token.len() {
                 let mut tampered = token.clone();
@@ -302,8 +282,7 @@ mod tests {
 
     #[test]
     fn options_match_etcd() {
-        let options =
-            JwtOptions::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
+        let options = JwtOptions::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
         assert_eq!((options.method, options.ttl_s), ("HS384", 4200));
         assert_eq!(JwtOptions::parse("simple"), Ok(None));
         for (input, expected) in [

@@ -47,8 +47,7 @@ impl Session {
         mut request: RequestHeaders,
         end_stream: bool,
     ) {
-        let timeout =
-            if request.method.is_some_and(Method::is_long_running) { Nanos::MAX } else { REQUEST_TIMEOUT };
+        let timeout = if request.method.is_some_and(Method::is_long_running) { Nanos::MAX } else { REQUEST_TIMEOUT };
         let has_client_deadline = request.timeout.is_some_and(|duration| duration <= timeout);
         let deadline = cx.now.plus(request.timeout.unwrap_or(timeout).min(timeout));
         let method = request.method.unwrap_or(Method::Health);
@@ -100,14 +99,7 @@ impl Session {
         }
     }
 
-    pub(crate) fn on_data(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        bytes: &[u8],
-        end_stream: bool,
-    ) {
+    pub(crate) fn on_data(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], end_stream: bool) {
         let Some(call) = self.conn().server.call_mut(stream) else { return };
         if call.token.is_some() {
             if call.message.len() + bytes.len() > 2 * MESSAGE_MAX {
@@ -118,8 +110,7 @@ impl Session {
             call.is_half_closed |= end_stream;
             return;
         }
-        let (method, is_stream, is_compressed) =
-            (call.method, call.method.is_bidi_stream(), call.is_compressed);
+        let (method, is_stream, is_compressed) = (call.method, call.method.is_bidi_stream(), call.is_compressed);
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. Only the end of the stream was missing.
         }
@@ -148,9 +139,7 @@ impl Session {
                             self.on_message(door, cx, stream, method, &message);
                         }
                         Err(rejection)
-                            if rejection.code != code::RESOURCE_EXHAUSTED
-                                || is_stream
-                                || method.is_public() =>
+                            if rejection.code != code::RESOURCE_EXHAUSTED || is_stream || method.is_public() =>
                         {
                             return self.fail(door, cx, stream, &rejection);
                         }
@@ -188,19 +177,12 @@ impl Session {
 
     /// Handles a complete message. Parks a unary call if admission control has no permit for it or the client has too much unread
     /// output.
-    pub(crate) fn on_message(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        method: Method,
-        message: &[u8],
-    ) {
+    pub(crate) fn on_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, method: Method, message: &[u8]) {
         let conn = self.conn();
         // Limit concurrent range scans, because each one pins a read view.
         let at_list_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
-        let is_congested = conn.is_congested(cx)
-            || at_list_limit && !bytes_field(message, range::RANGE_END_FIELD).is_empty();
+        let is_congested =
+            conn.is_congested(cx) || at_list_limit && !bytes_field(message, range::RANGE_END_FIELD).is_empty();
         let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
         let is_admitted = if is_write { cx.can_admit_write() } else { cx.can_admit() };
         if !method.is_bidi_stream() && (is_congested || !is_admitted) {
@@ -262,13 +244,7 @@ impl Session {
     }
 
     /// Handles the result of a user lookup and resumes the call that waited for it.
-    pub(crate) fn on_user_resolved(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        reply: Option<&[u8]>,
-    ) {
+    pub(crate) fn on_user_resolved(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: Option<&[u8]>) {
         let parsed = reply.map(|mut bytes| Reply::decode(&mut bytes));
         let has_certificate = self.cert_user.is_some() && self.conn().http_streams.contains_key(&stream);
         let (user, revision) = match parsed {
@@ -288,10 +264,8 @@ impl Session {
                     return self.reject(cx, stream, &AUTH_OLD_REVISION);
                 }
                 // For a simple token, `revision` holds the token's age.
-                let idle_tokens =
-                    door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none() && user != 0);
-                if idle_tokens.is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now))
-                {
+                let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none() && user != 0);
+                if idle_tokens.is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now)) {
                     return self.reject(cx, stream, &Status::BadToken.into());
                 }
                 door.tokens.insert(
@@ -301,9 +275,7 @@ impl Session {
                     idle_tokens.map_or(USER_CACHE_TTL, |idle_tokens| idle_tokens.cache_ttl()),
                 );
             }
-            (_, Some(cert_user)) => {
-                (cert_user.user, cert_user.expires_at) = (user, cx.now.plus(USER_CACHE_TTL))
-            }
+            (_, Some(cert_user)) => (cert_user.user, cert_user.expires_at) = (user, cx.now.plus(USER_CACHE_TTL)),
             _ => {}
         }
         let Some(call) = self.conn().server.call_mut(stream) else { return };

@@ -109,8 +109,7 @@ impl Default for EdgeMetrics {
             messages_received: Counter::default(),
             messages_sent: Counter::default(),
         });
-        let [received_bytes, sent_bytes, leader_changes, events] =
-            std::array::from_fn(|_| Counter::default());
+        let [received_bytes, sent_bytes, leader_changes, events] = std::array::from_fn(|_| Counter::default());
         EdgeMetrics {
             calls,
             received_bytes,
@@ -140,11 +139,10 @@ impl EdgeMetrics {
 
     pub fn on_probe(&self, page: &'static str, check: &'static str, has_passed: bool) {
         let mut probes = self.probes.lock().expect("the lock is not poisoned");
-        let index =
-            probes.iter().position(|probe| (probe.0, probe.1) == (page, check)).unwrap_or_else(|| {
-                probes.push((page, check, has_passed, [0; 2]));
-                probes.len() - 1
-            });
+        let index = probes.iter().position(|probe| (probe.0, probe.1) == (page, check)).unwrap_or_else(|| {
+            probes.push((page, check, has_passed, [0; 2]));
+            probes.len() - 1
+        });
         probes[index].2 = has_passed;
         probes[index].3[usize::from(has_passed)] += 1;
     }

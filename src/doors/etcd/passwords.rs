@@ -170,10 +170,7 @@ impl PasswordWorker {
             Job::RenderMetrics(scrape) => {
                 let mut text = MetricsWriter::default();
                 scrape.write(&mut text);
-                self.write_metrics
-                    .get()
-                    .into_iter()
-                    .for_each(|write_metrics| write_metrics(&mut text, scrape));
+                self.write_metrics.get().into_iter().for_each(|write_metrics| write_metrics(&mut text, scrape));
                 Some(text.finish().into_bytes())
             }
         };

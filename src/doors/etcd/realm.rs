@@ -95,16 +95,13 @@ impl<'a> Totals<'a> {
 
     /// The names of the active alarms.
     pub fn alarm_names(&self) -> impl Iterator<Item = &'static str> {
-        self.alarms()
-            .filter_map(|alarm| ALARMS.iter().find(|(kind, _)| *kind == alarm.kind).map(|(_, name)| *name))
+        self.alarms().filter_map(|alarm| ALARMS.iter().find(|(kind, _)| *kind == alarm.kind).map(|(_, name)| *name))
     }
 }
 
 pub fn decode_alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
-    let alarm = |[kind, member]: &[[u8; 8]; 2]| Alarm {
-        kind: u64::from_le_bytes(*kind),
-        member: u64::from_le_bytes(*member),
-    };
+    let alarm =
+        |[kind, member]: &[[u8; 8]; 2]| Alarm { kind: u64::from_le_bytes(*kind), member: u64::from_le_bytes(*member) };
     words.as_chunks().0.iter().map(alarm)
 }
 

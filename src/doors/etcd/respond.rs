@@ -111,8 +111,7 @@ impl Session {
 
     /// Sends the rendered metrics page. Returns false if the stream is not a scrape.
     pub(crate) fn on_metrics_page(&mut self, cx: &mut Cx<'_>, stream: u32, page: Option<&[u8]>) -> bool {
-        let is_scrape =
-            matches!(self.conn().http_streams.get(&stream), Some(HttpStream { route: Route::Metrics, .. }));
+        let is_scrape = matches!(self.conn().http_streams.get(&stream), Some(HttpStream { route: Route::Metrics, .. }));
         if is_scrape {
             let text = String::from_utf8_lossy(page.unwrap_or_default());
             self.respond_http(cx, stream, 200, "text/plain; version=0.0.4; charset=utf-8", &text);
@@ -142,9 +141,7 @@ impl Session {
     /// Ends a successful gateway call.
     pub(crate) fn end_json(&mut self, cx: &mut Cx<'_>, stream: u32) {
         match self.conn().http_streams.get_mut(&stream) {
-            Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => {
-                self.finish_http(cx, stream)
-            }
+            Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => self.finish_http(cx, stream),
             Some(HttpStream { route: Route::Call { response, .. }, .. }) => {
                 let text = response.take().unwrap_or_default();
                 self.respond_http(cx, stream, 200, JSON, &text);
@@ -179,14 +176,7 @@ impl Session {
     }
 
     /// Sends a complete HTTP response.
-    pub(crate) fn respond_http(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        status: u16,
-        content_type: &str,
-        text: &str,
-    ) {
+    pub(crate) fn respond_http(&mut self, cx: &mut Cx<'_>, stream: u32, status: u16, content_type: &str, text: &str) {
         self.send_http_head(cx, stream, status, content_type, Some(text.len()));
         let is_head = self.conn().http_streams.get(&stream).is_some_and(|http_stream| http_stream.is_head);
         if !is_head && !text.is_empty() {
@@ -236,8 +226,7 @@ impl Session {
         conn.http_streams.remove(&stream);
         // The call stays open until its output is flushed. Leave `Receiving` so that further input is not parsed as a gRPC
         // message.
-        if let Some(call) = conn.server.call_mut(stream).filter(|call| matches!(call.phase, Phase::Receiving))
-        {
+        if let Some(call) = conn.server.call_mut(stream).filter(|call| matches!(call.phase, Phase::Receiving)) {
             call.phase = Phase::Pending;
         }
         let Some(http1) = &mut conn.http1 else { return conn.server.finish(stream, &[], cx.out()) };

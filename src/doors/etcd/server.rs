@@ -41,11 +41,8 @@ impl FromStr for HistoryRetention {
             (_, Some(number), None) if digits == text => Some(Retention::Revisions(number)),
             _ => None,
         };
-        let error = || {
-            format!(
-                "{text:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget"
-            )
-        };
+        let error =
+            || format!("{text:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget");
         retention.map(HistoryRetention).ok_or_else(error)
     }
 }
@@ -84,11 +81,7 @@ impl Args {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };
         let retention = self.etcd_keep.map_or(default_retention, |HistoryRetention(retention)| retention);
-        (self.etcd_quota.is_some() || self.etcd_keep.is_some()).then_some(StoragePolicy {
-            quota,
-            retention,
-            member: 0,
-        })
+        (self.etcd_quota.is_some() || self.etcd_keep.is_some()).then_some(StoragePolicy { quota, retention, member: 0 })
     }
 }
 
@@ -118,8 +111,7 @@ impl quorate_door::Server for Server {
         let address = args.etcd.and_then(Listen::address);
         let url = address.map(|address| {
             // Clients cannot dial a wildcard address, so advertise the IP of the peer address.
-            let ip =
-                node.peer.filter(|_| address.ip().is_unspecified()).map_or(address.ip(), |peer| peer.ip());
+            let ip = node.peer.filter(|_| address.ip().is_unspecified()).map_or(address.ip(), |peer| peer.ip());
             let scheme = if node.has_tls { "https" } else { "http" };
             format!("{scheme}://{}", SocketAddr::from((ip, address.port())))
         });
@@ -136,28 +128,14 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
-        let mut config = Config {
-            mover: host.mover.clone(),
-            forward_budget: host.forward_budget.clone(),
-            ..config.clone()
-        };
+        let mut config =
+            Config { mover: host.mover.clone(), forward_budget: host.forward_budget.clone(), ..config.clone() };
         let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
         config.jwt = jwt.map_err(|error| config_error("etcd-auth-token", error))?.map(Arc::new);
-        config
-            .secret
-            .as_chunks_mut::<8>()
-            .0
-            .iter_mut()
-            .for_each(|word| *word = (host.random)().to_le_bytes());
+        config.secret.as_chunks_mut::<8>().0.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         let passwords = PasswordWorker::new(config.password_cost, host.edge_count);
         let (connection_counts, metrics, activity) = Default::default();
-        Ok(Server {
-            config: Arc::new(config),
-            connection_counts,
-            passwords: Arc::new(passwords),
-            metrics,
-            activity,
-        })
+        Ok(Server { config: Arc::new(config), connection_counts, passwords: Arc::new(passwords), metrics, activity })
     }
 
     fn new_door(&self, origin: Origin) -> Etcd {

@@ -50,9 +50,7 @@ impl Session {
             Reservation::Evict(unused) => close_session(cx, unused),
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),
         }
-        cx.write_for_door::<Session>(&core_write(core::OPEN_SESSION), OPEN_TOKEN, |out| {
-            out.extend_from_slice(body)
-        });
+        cx.write_for_door::<Session>(&core_write(core::OPEN_SESSION), OPEN_TOKEN, |out| out.extend_from_slice(body));
         door.pending_opens.push_back(PendingOpen { conn: cx.conn, request, remote_ip: self.remote_ip });
         Ok(())
     }

@@ -19,8 +19,8 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::watch::Watches;
 use quorate_door::{
-    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult,
-    SessionAccess, TlsMode, Usage,
+    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, SessionAccess,
+    TlsMode, Usage,
 };
 pub use quorate_protocol::wire;
 use quorate_state::RealmId;
@@ -83,13 +83,7 @@ impl Door for Native {
         datagrams: false,
     }];
 
-    fn open(
-        &mut self,
-        cx: &mut Cx<'_>,
-        _: Listener,
-        remote_addr: SocketAddr,
-        _: Option<&Identity>,
-    ) -> Session {
+    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, _: Option<&Identity>) -> Session {
         cx.set_alarm(cx.now.plus(HANDSHAKE_TIMEOUT));
         let count = self.addresses.increment(remote_addr.ip());
         if self.per_address_max > 0 && count > self.per_address_max {
@@ -110,12 +104,7 @@ impl Door for Native {
         self.now = now;
     }
 
-    fn on_internal_outcome(
-        &mut self,
-        token: u64,
-        outcome: Outcome<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         if token == exactly_once::OPEN_TOKEN {
             self.on_opened(outcome, sessions);
         }
@@ -155,11 +144,7 @@ impl Door for Native {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.closed_leases.is_empty() && !self.watches.has_pending_cleanup() {
-            Nanos::MAX
-        } else {
-            Nanos(0)
-        }
+        if self.closed_leases.is_empty() && !self.watches.has_pending_cleanup() { Nanos::MAX } else { Nanos(0) }
     }
 
     fn on_deadline(&mut self, _now: Nanos, sessions: &mut impl SessionAccess<Session>) {
@@ -194,10 +179,8 @@ impl Door for Native {
         if realm != RealmId::Kv {
             return; // A client learns of its session's end at its next write.
         }
-        let range =
-            (id, ConnId { slot: 0, generation: 0 })..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });
-        let lease_holders: Vec<(u64, ConnId)> =
-            self.lease_holders.range(range).map(|(key, ())| *key).collect();
+        let range = (id, ConnId { slot: 0, generation: 0 })..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });
+        let lease_holders: Vec<(u64, ConnId)> = self.lease_holders.range(range).map(|(key, ())| *key).collect();
         for (lease, conn) in lease_holders {
             self.lease_holders.remove(&(lease, conn));
             sessions.with_session(conn, |session, cx| {

@@ -45,8 +45,7 @@ impl Session {
                 _ => return false,
             };
             cx.precheck(&write, TOKEN, &[]);
-            self.precheck =
-                PrecheckState::Pending { request, may_be_retry: self.is_resumed && write.session != 0 };
+            self.precheck = PrecheckState::Pending { request, may_be_retry: self.is_resumed && write.session != 0 };
         }
         matches!(self.precheck, PrecheckState::Pending { .. })
     }
@@ -54,13 +53,10 @@ impl Session {
     pub(super) fn on_precheck(&mut self, cx: &mut Cx<'_>, response: Option<&[u8]>) {
         let PrecheckState::Pending { request, may_be_retry } = self.precheck else { return };
         self.precheck = PrecheckState::Responded;
-        let is_denial = |mut reply: &[u8]| {
-            Reply::decode(&mut reply).is_some_and(|reply| reply.status == Status::UserEmpty)
-        };
+        let is_denial =
+            |mut reply: &[u8]| Reply::decode(&mut reply).is_some_and(|reply| reply.status == Status::UserEmpty);
         match response.and_then(PrecheckResult::decode) {
-            Some(PrecheckResult::Permitted | PrecheckResult::Writer { .. }) => {
-                self.precheck = PrecheckState::Permitted
-            }
+            Some(PrecheckResult::Permitted | PrecheckResult::Writer { .. }) => self.precheck = PrecheckState::Permitted,
             Some(PrecheckResult::Reply(reply)) if !is_denial(reply) => {
                 wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply);
             }

@@ -7,9 +7,7 @@ use std::net::IpAddr;
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
-use quorate_door::{
-    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader,
-};
+use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
 use quorate_realms::kv;
 use quorate_realms::kv::ops::{self, GuardedPut, Record};
 use quorate_realms::reply::{self, Reply, Status};
@@ -162,13 +160,7 @@ impl Session {
         }
     }
 
-    fn on_hello(
-        &mut self,
-        door: &Native,
-        cx: &mut Cx<'_>,
-        request: u64,
-        body: &[u8],
-    ) -> Result<(), Rejection> {
+    fn on_hello(&mut self, door: &Native, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
         let Some(hello) = Hello::decode(body) else {
             cx.close("malformed hello");
             return Err(ErrorCode::Malformed.into());
@@ -227,15 +219,8 @@ impl Session {
         Ok(())
     }
 
-    fn on_watch(
-        &mut self,
-        door: &mut Native,
-        cx: &mut Cx<'_>,
-        request: u64,
-        body: &[u8],
-    ) -> Result<(), Rejection> {
-        let query =
-            rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body).map_err(|_| ErrorCode::Malformed)?;
+    fn on_watch(&mut self, door: &mut Native, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
+        let query = rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body).map_err(|_| ErrorCode::Malformed)?;
         if query.key.is_empty() || query.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
@@ -288,20 +273,12 @@ impl Session {
     pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
         let request = token & (REQUEST_MAX - 1);
         match outcome {
-            Outcome::Done { reply, .. } => {
-                wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply)
-            }
+            Outcome::Done { reply, .. } => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply),
             Outcome::Unknown => send_error(cx, request, &ErrorCode::UnknownOutcome.into()),
         }
     }
 
-    pub(super) fn on_read_result(
-        &mut self,
-        door: &mut Native,
-        cx: &mut Cx<'_>,
-        token: u64,
-        result: ReadResult<'_>,
-    ) {
+    pub(super) fn on_read_result(&mut self, door: &mut Native, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
         let reply = if let ReadResult::Reply(bytes) = result { Some(bytes) } else { None };
         if token == precheck::TOKEN {
             return self.on_precheck(cx, reply);
@@ -357,13 +334,7 @@ impl Watcher for Session {
         length
     }
 
-    fn send_created(
-        &mut self,
-        cx: &mut Cx<'_>,
-        request: u64,
-        next_revision: u64,
-        _current_revision: Option<u64>,
-    ) {
+    fn send_created(&mut self, cx: &mut Cx<'_>, request: u64, next_revision: u64, _current_revision: Option<u64>) {
         wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, request, |out| {
             reply::write_status(out, Status::Ok, next_revision)
         });

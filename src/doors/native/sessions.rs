@@ -63,8 +63,7 @@ impl SessionRegistry {
     pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
         self.with_inner(|inner| {
             for _ in 0..EXPIRIES_PER_OPEN {
-                let Some(&(expires_at, id)) =
-                    inner.by_expiry.first().filter(|(expires_at, _)| *expires_at <= now)
+                let Some(&(expires_at, id)) = inner.by_expiry.first().filter(|(expires_at, _)| *expires_at <= now)
                 else {
                     break;
                 };
@@ -87,9 +86,7 @@ impl SessionRegistry {
     pub fn on_opened(&self, owner_ip: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
         self.with_inner(|inner| {
             let owner_ip = owner_ip.to_canonical();
-            inner
-                .sessions
-                .insert(id, Session { owner_ip, connections: 0, idle_period: (now, now.plus(ttl)) });
+            inner.sessions.insert(id, Session { owner_ip, connections: 0, idle_period: (now, now.plus(ttl)) });
             inner.mark_idle(id);
         });
     }

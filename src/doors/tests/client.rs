@@ -31,11 +31,9 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let (stop, break_rate) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
         let should_apply = Arc::new(AtomicBool::new(true));
-        let (thread_stop, thread_break_rate, thread_apply) =
-            (stop.clone(), break_rate.clone(), should_apply.clone());
-        let thread = Some(std::thread::spawn(move || {
-            serve(listener, seed, &thread_stop, &thread_break_rate, &thread_apply)
-        }));
+        let (thread_stop, thread_break_rate, thread_apply) = (stop.clone(), break_rate.clone(), should_apply.clone());
+        let thread =
+            Some(std::thread::spawn(move || serve(listener, seed, &thread_stop, &thread_break_rate, &thread_apply)));
         Server { address, stop, break_rate, should_apply, thread }
     }
 
@@ -123,21 +121,16 @@ fn a_session_writes_once_however_often_connections_break() {
         let history = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
         let watch = pipeline.watch(history).unwrap();
         server.break_rate.store(150, Ordering::Relaxed);
-        let handles: Vec<RequestId> =
-            (0..300).map(|n| pipeline.start_write(&[put(b"k", n)]).unwrap()).collect();
+        let handles: Vec<RequestId> = (0..300).map(|n| pipeline.start_write(&[put(b"k", n)]).unwrap()).collect();
         for handle in handles {
             let reply = pipeline.finish(handle).unwrap();
-            assert!(matches!(
-                responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..],
-                [Outcome::Put { .. }]
-            ));
+            assert!(matches!(responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..], [Outcome::Put { .. }]));
         }
         assert!(pipeline.reconnects() > 3, "seed {seed}: {} reconnections", pipeline.reconnects());
         server.break_rate.store(0, Ordering::Relaxed);
         let mut revisions = Vec::new();
         while revisions.len() < 300 {
-            let changes =
-                pipeline.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
+            let changes = pipeline.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
             assert_eq!(changes.changes.len(), 1);
             revisions.push(changes.revision);
         }
@@ -173,8 +166,7 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
 #[test]
 fn reads_of_a_client_are_monotonic() {
     let (first, second) = (Server::start(1), Server::start(2));
-    let mut pipeline =
-        Pipe::connect(Config::new([first.address.to_string(), second.address.to_string()])).unwrap();
+    let mut pipeline = Pipe::connect(Config::new([first.address.to_string(), second.address.to_string()])).unwrap();
     let write = pipeline.start_write(&[put(b"k", 1)]).unwrap();
     pipeline.finish(write).unwrap();
     let mut get = || {
@@ -220,10 +212,7 @@ fn the_client_supports_all_operations_of_the_realm() {
     assert_eq!((result.kvs.len(), result.more, result.count), (2500, false, 2500));
     assert!(result.kvs.is_sorted_by(|a, b| a.key < b.key));
     let descending = client.range(Range { flags: flag::DESCEND, limit: 1700, ..full_range.clone() }).unwrap();
-    assert_eq!(
-        (descending.kvs.len(), descending.more, &descending.kvs[0].key[..]),
-        (1700, true, &b"n2499"[..])
-    );
+    assert_eq!((descending.kvs.len(), descending.more, &descending.kvs[0].key[..]), (1700, true, &b"n2499"[..]));
     assert!(descending.kvs.is_sorted_by(|a, b| a.key > b.key));
     let exact = client.range(Range { limit: 2500, ..full_range.clone() }).unwrap();
     assert_eq!((exact.kvs.len(), exact.more), (2500, false));
@@ -242,18 +231,14 @@ fn the_client_supports_all_operations_of_the_realm() {
     let (_, previous) =
         client.put_with(Put { key: b"n0000".to_vec(), flags: flag::PREV_KV, ..Put::default() }).unwrap();
     assert_eq!(previous.unwrap().value, 0u64.to_le_bytes());
-    let is_new =
-        Compare { key: b"t".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
+    let is_new = Compare { key: b"t".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
     let then = vec![
         Step::Put(Put { key: b"t".to_vec(), ..Put::default() }),
         Step::Range(Range { key: b"t".to_vec(), ..Range::default() }),
     ];
     let txn = Txn { nodes: vec![Node { compares: vec![is_new], then, otherwise: Vec::new() }] };
     let (succeeded, steps) = client.txn(txn.clone()).unwrap();
-    assert!(
-        succeeded && matches!(&steps[1], Outcome::Ranged(result) if result.kvs[0].version == 1),
-        "{steps:?}"
-    );
+    assert!(succeeded && matches!(&steps[1], Outcome::Ranged(result) if result.kvs[0].version == 1), "{steps:?}");
     assert_eq!(client.txn(txn).unwrap(), (false, vec![]));
 
     let revision = client.totals().unwrap().revision;
@@ -286,12 +271,8 @@ fn async_tasks_share_a_connection_that_breaks() {
     let server = Server::start(3);
     let config = server.config().exactly_once(Session { window: 4, ..Session::default() });
     let client = block_on(AsyncClient::connect(config)).unwrap();
-    let mut watch =
-        block_on(client.watch(HistoryQuery { key: b"k".to_vec(), ..HistoryQuery::default() })).unwrap();
-    assert!(
-        block_on(poll_once(watch.changes())).is_none(),
-        "this dropped call must not take the first change"
-    );
+    let mut watch = block_on(client.watch(HistoryQuery { key: b"k".to_vec(), ..HistoryQuery::default() })).unwrap();
+    assert!(block_on(poll_once(watch.changes())).is_none(), "this dropped call must not take the first change");
     server.break_rate.store(100, Ordering::Relaxed);
     std::thread::scope(|threads| {
         for _ in 0..8 {

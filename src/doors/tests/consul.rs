@@ -53,9 +53,7 @@ pub fn world() -> World {
 pub fn world_with(config: quorate_doors::consul::Config) -> World {
     let mut world =
         World::with_configs(RequestLimits::default(), Machine::new(), 1, 0, etcd::Config::default(), config);
-    world.send_to_edge(EdgeOut::ClusterView(
-        single_node_view(quorate_realms::catalog::acl::LOGIN_LEVEL).into(),
-    ));
+    world.send_to_edge(EdgeOut::ClusterView(single_node_view(quorate_realms::catalog::acl::LOGIN_LEVEL).into()));
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world
@@ -64,13 +62,7 @@ pub fn world_with(config: quorate_doors::consul::Config) -> World {
 /// The view of a single-node cluster at this feature level.
 fn single_node_view(level: u16) -> ClusterView {
     let member = Member { node: NodeId(1), is_voter: true, address: "127.0.0.1:7400".into() };
-    ClusterView {
-        level,
-        node_id: NodeId(1),
-        leader: Some(NodeId(1)),
-        members: vec![member],
-        ..ClusterView::default()
-    }
+    ClusterView { level, node_id: NodeId(1), leader: Some(NodeId(1)), members: vec![member], ..ClusterView::default() }
 }
 
 pub fn connect(world: &mut World, slot: u32) -> ConnId {
@@ -84,18 +76,14 @@ pub fn receive(world: &mut World, conn: ConnId) -> String {
 
 /// Sends a request and returns the response's status, body and index.
 pub fn call(world: &mut World, conn: ConnId, request: &str, body: &str) -> (u16, String, u64) {
-    world.send_bytes(
-        conn,
-        format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
-    );
+    world.send_bytes(conn, format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
     parse(&receive(world, conn))
 }
 
 pub fn parse(response: &str) -> (u16, String, u64) {
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no response: {response:?}"));
-    let index = head
-        .split_once("X-Consul-Index: ")
-        .map_or(0, |(_, rest)| rest.lines().next().unwrap().parse().unwrap());
+    let index =
+        head.split_once("X-Consul-Index: ").map_or(0, |(_, rest)| rest.lines().next().unwrap().parse().unwrap());
     (head[9..12].parse().unwrap(), body.into(), index)
 }
 
@@ -122,8 +110,7 @@ fn pipelined_requests_are_answered_in_order() {
     let put = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
     world.send_bytes(
         conn,
-        format!("{put}GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n")
-            .as_bytes(),
+        format!("{put}GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n").as_bytes(),
     );
     let output = receive(&mut world, conn);
     let statuses: Vec<&str> = output.split("HTTP/1.1 ").skip(1).map(|part| &part[..3]).collect();
@@ -175,8 +162,7 @@ fn a_query_on_an_empty_folder_wakes_on_changes_in_sibling_folders() {
     call(&mut world, writer, "PUT /v1/kv/config/app/a", "1");
     for (other, should_wake) in [("config/app/a", true), ("config/b", true), ("other", false)] {
         let (_, _, index) = call(&mut world, reader, "GET /v1/kv/config/empty/?recurse", "");
-        let blocking_request =
-            format!("GET /v1/kv/config/empty/?recurse&index={index}&wait=1s HTTP/1.1\r\n\r\n");
+        let blocking_request = format!("GET /v1/kv/config/empty/?recurse&index={index}&wait=1s HTTP/1.1\r\n\r\n");
         world.send_bytes(reader, blocking_request.as_bytes());
         assert_eq!(receive(&mut world, reader), "");
         call(&mut world, writer, &format!("PUT /v1/kv/{other}"), "2");
@@ -213,10 +199,7 @@ fn a_blocking_query_without_changes_returns_at_its_timeout() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let (_, _, index) = call(&mut world, conn, "GET /v1/catalog/nodes", "");
-    world.send_bytes(
-        conn,
-        format!("GET /v1/catalog/nodes?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes(),
-    );
+    world.send_bytes(conn, format!("GET /v1/catalog/nodes?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes());
     world.now.0 += 16 * SECOND - 1;
     assert_eq!(receive(&mut world, conn), "");
     world.now.0 += SECOND + 1;
@@ -233,10 +216,7 @@ fn a_service_is_registered_on_the_host_of_the_caller() {
     assert_eq!(call(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
     let (_, body, _) = call(&mut world, conn, "GET /v1/health/service/web", "");
     let instances: serde_json::Value = serde_json::from_str(&body).unwrap();
-    assert_eq!(
-        (&instances[0]["Node"]["Node"], &instances[0]["Service"]["Port"]),
-        (&"node-1".into(), &80.into())
-    );
+    assert_eq!((&instances[0]["Node"]["Node"], &instances[0]["Service"]["Port"]), (&"node-1".into(), &80.into()));
     assert_eq!(instances[0]["Checks"][1]["CheckID"], "service:web");
     assert_eq!(call(&mut world, conn, "GET /v1/health/service/web?passing", "").1, "[]");
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/deregister/web", "").0, 200);

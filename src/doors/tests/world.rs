@@ -167,8 +167,7 @@ impl World {
         self.generation += 1;
         let conn = ConnId { slot, generation: self.generation };
         let client_address = self.client_address;
-        let identity =
-            subject.map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
+        let identity = subject.map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
         self.edge.on_net(
             self.now,
             NetEvent::Accepted { conn, listener, from: client_address, identity },
@@ -276,8 +275,7 @@ impl World {
         for command in Command::decode_all(&proposals.commands) {
             let mut effects = Effects::new(true);
             let applied = loop {
-                match self.machine.apply(&ctx, &command, true, &mut effects).expect("commands of this build")
-                {
+                match self.machine.apply(&ctx, &command, true, &mut effects).expect("commands of this build") {
                     ApplyResult::Pending => {}
                     applied => break applied,
                 }
@@ -299,8 +297,7 @@ impl World {
     /// Simulates the installation of a snapshot that also contains this write.
     pub fn install_snapshot(&mut self, write: &[u8]) {
         self.index += 1;
-        let ctx =
-            ApplyContext { index: Index(self.index), wall_ms: 0, ticks: self.now, ..ApplyContext::default() };
+        let ctx = ApplyContext { index: Index(self.index), wall_ms: 0, ticks: self.now, ..ApplyContext::default() };
         let envelope = Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() };
         let mut effects = Effects::default();
         let applied = self.machine.apply(&ctx, &Command { envelope, payload: write }, false, &mut effects);

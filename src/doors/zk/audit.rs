@@ -19,21 +19,14 @@ impl Zk {
         reason: &str,
     ) {
         let remote_addr = session.stats().remote_addr;
-        let subject =
-            session.ids().iter().find(|(scheme, _)| *scheme == Scheme::X509).map_or(&b""[..], |(_, id)| id);
+        let subject = session.ids().iter().find(|(scheme, _)| *scheme == Scheme::X509).map_or(&b""[..], |(_, id)| id);
         self.audit.log_denial(now, (kind, subject), remote_addr, || {
             with_audit_event(session, kind, target, |event| event.denial_line(reason))
         });
     }
 
     /// Logs the denial in a reply, if any. Returns the reply without the denied-path trailer that the realm appended.
-    pub(super) fn audit_reply<'a>(
-        &mut self,
-        session: &Session,
-        now: Nanos,
-        opcode: i32,
-        reply: &'a [u8],
-    ) -> &'a [u8] {
+    pub(super) fn audit_reply<'a>(&mut self, session: &Session, now: Nanos, opcode: i32, reply: &'a [u8]) -> &'a [u8] {
         let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
         match (err, opcode) {
             (code::NO_AUTH, _) | (code::OK, op::MULTI | op::MULTI_READ) => {}
@@ -67,12 +60,7 @@ pub(super) fn with_audit_event<R>(
     let target = String::from_utf8_lossy(target);
     let action = format!("{kind} {target}");
     let principal = principal_names(session.ids());
-    f(&AuditEvent {
-        door: "zk",
-        user: &principal,
-        from: session.stats().remote_addr,
-        action: action.trim_end(),
-    })
+    f(&AuditEvent { door: "zk", user: &principal, from: session.stats().remote_addr, action: action.trim_end() })
 }
 
 fn principal_names(ids: AuthIds<'_>) -> String {

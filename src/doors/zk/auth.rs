@@ -26,8 +26,7 @@ pub fn authenticate(
     let (is_added, result) = match scheme {
         b"digest" => {
             let (digest, expected) = (digest(credentials), super_digest.unwrap_or_default().as_bytes());
-            let user_len =
-                |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
+            let user_len = |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
             let result = match constant_time_eq(expected, &digest) {
                 true => AuthResult::Superuser,
                 false if expected.get(..user_len(expected)) == digest.get(..user_len(&digest)) => {
@@ -35,8 +34,8 @@ pub fn authenticate(
                 }
                 false => AuthResult::Accepted,
             };
-            let is_added = (result != AuthResult::Superuser || ids.add(Scheme::Super, b""))
-                && ids.add(Scheme::Digest, &digest);
+            let is_added =
+                (result != AuthResult::Superuser || ids.add(Scheme::Super, b"")) && ids.add(Scheme::Digest, &digest);
             (is_added, result)
         }
         b"ip" => (ids.add(Scheme::Ip, address), AuthResult::Accepted),
@@ -74,10 +73,7 @@ mod tests {
     fn only_the_right_password_authenticates_the_super_user() {
         let expected = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         let mut ids = AuthIdSet::default();
-        assert_eq!(
-            authenticate(b"digest", b"super:no", b"", expected, &mut ids),
-            AuthResult::WrongSuperPassword
-        );
+        assert_eq!(authenticate(b"digest", b"super:no", b"", expected, &mut ids), AuthResult::WrongSuperPassword);
         assert_eq!(authenticate(b"digest", b"superb:no", b"", expected, &mut ids), AuthResult::Accepted);
         assert_eq!(authenticate(b"digest", b":no", b"", None, &mut ids), AuthResult::Accepted);
         assert!(ids.ids().iter().all(|(scheme, _)| scheme != Scheme::Super));

@@ -47,8 +47,8 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_door::{
-    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
-    SessionAccess, TlsMode, Usage, WriteHeader,
+    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode,
+    Usage, WriteHeader,
 };
 use quorate_observe::Audit;
 pub use quorate_realms::tree::acl::IDS_MAX;
@@ -298,12 +298,7 @@ impl Zk {
         true
     }
 
-    fn disconnect_session(
-        &mut self,
-        id: u64,
-        reason: &'static str,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn disconnect_session(&mut self, id: u64, reason: &'static str, sessions: &mut impl SessionAccess<Session>) {
         if let Some(&(conn, _)) = self.conns.get(&id) {
             sessions.with_session(conn, |session, cx| session.on_session_lost(cx, reason));
         }
@@ -315,23 +310,11 @@ impl Door for Zk {
 
     const LISTENERS: &'static [ListenerSpec] = &[
         ListenerSpec { name: "zk", tls: TlsMode::Off, http2: false, dev_port: Some(2181), datagrams: false },
-        ListenerSpec {
-            name: "zk-tls",
-            tls: TlsMode::EncryptOnly,
-            http2: false,
-            dev_port: None,
-            datagrams: false,
-        },
+        ListenerSpec { name: "zk-tls", tls: TlsMode::EncryptOnly, http2: false, dev_port: None, datagrams: false },
     ];
 
     /// The subject of a client certificate becomes an `x509` id without a login.
-    fn open(
-        &mut self,
-        cx: &mut Cx<'_>,
-        _: Listener,
-        remote_addr: SocketAddr,
-        identity: Option<&Identity>,
-    ) -> Session {
+    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, identity: Option<&Identity>) -> Session {
         let max = self.config.per_address_max;
         if self.stats.addresses.increment(remote_addr.ip()) > max && max > 0 {
             self.edge_stats().rejected.add(1);
@@ -357,12 +340,7 @@ impl Door for Zk {
         session.on_outcome(self, cx, token, outcome);
     }
 
-    fn on_internal_outcome(
-        &mut self,
-        token: u64,
-        outcome: Outcome<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         if token == scans::SCAN_TOKEN {
             self.end_scan(outcome, sessions);
         }
@@ -421,13 +399,7 @@ impl Door for Zk {
         }
     }
 
-    fn on_changes(
-        &mut self,
-        _: Index,
-        _: RealmId,
-        bytes: &[u8],
-        sessions: &mut impl SessionAccess<Session>,
-    ) -> bool {
+    fn on_changes(&mut self, _: Index, _: RealmId, bytes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
         let zxid = self.observe_reply(bytes);
         let (_, mut changes) = changes::parse(bytes);
         changes.offset = changes.offset.max(self.changes_offset);
@@ -441,9 +413,7 @@ impl Door for Zk {
                 self.poll_reconfigs(sessions, |_| true);
             }
             match change {
-                Change::SessionEnded { session } => {
-                    self.disconnect_session(session, "the session has ended", sessions)
-                }
+                Change::SessionEnded { session } => self.disconnect_session(session, "the session has ended", sessions),
                 Change::SessionMoved { session, origin } if origin != self.origin.0 => {
                     self.disconnect_session(session, "the session has moved to another connection", sessions);
                 }
@@ -469,14 +439,7 @@ impl Door for Zk {
         if std::mem::replace(&mut self.has_announced, true) {
             return; // The pipeline retries accepted writes until they are applied.
         }
-        let write = |kind| WriteHeader {
-            realm: RealmId::Tree,
-            kind,
-            feature: 0,
-            principal: 0,
-            session: 0,
-            request: 0,
-        };
+        let write = |kind| WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session: 0, request: 0 };
         if let Some(address) = &self.config.advertised_address {
             cx.write(&write(kind::ANNOUNCE), 0, |out| out.extend_from_slice(address.as_bytes()));
         }
@@ -499,10 +462,7 @@ impl Door for Zk {
     }
 
     fn deadline(&self) -> Nanos {
-        match self.watches.has_pending_cleanup()
-            || !self.long_reads.is_empty()
-            || self.scans.next_ready().is_some()
-        {
+        match self.watches.has_pending_cleanup() || !self.long_reads.is_empty() || self.scans.next_ready().is_some() {
             true => Nanos(0),
             false => self.pending_reconfigs.iter().map(|(_, deadline)| *deadline).min().unwrap_or(Nanos::MAX),
         }

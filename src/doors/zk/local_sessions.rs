@@ -97,12 +97,8 @@ impl LocalSessions {
     /// Attaches a new connection. Returns false if the session is unknown or expired, or has the other kind of password.
     pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
         let mut table = self.table();
-        let session =
-            table.sessions.get_mut(&id).filter(|session| session.connections > 0 || now < session.expires_at);
-        session
-            .filter(|session| session.has_secret == has_secret)
-            .map(|session| session.connections += 1)
-            .is_some()
+        let session = table.sessions.get_mut(&id).filter(|session| session.connections > 0 || now < session.expires_at);
+        session.filter(|session| session.has_secret == has_secret).map(|session| session.connections += 1).is_some()
     }
 
     /// Detaches a closed connection.
@@ -175,9 +171,7 @@ impl Session {
     /// Starts the timeout of a local session whose connection has closed.
     pub(super) fn detach_local(&self, door: &Zk) {
         if self.scope == Scope::Local {
-            door.stats
-                .local_sessions
-                .detach(self.id, self.last_received_at.plus(super::idle_timeout(self.timeout_ms)));
+            door.stats.local_sessions.detach(self.id, self.last_received_at.plus(super::idle_timeout(self.timeout_ms)));
         }
     }
 }

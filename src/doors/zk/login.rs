@@ -30,15 +30,13 @@ impl Session {
         let result = auth::authenticate(scheme, credentials, address.as_bytes(), super_digest, &mut self.ids);
         match result {
             AuthResult::Accepted => {}
-            AuthResult::Superuser => with_audit_event(self, "auth", b"super", |event| {
-                event.log("done", "authenticated as superuser")
-            }),
+            AuthResult::Superuser => {
+                with_audit_event(self, "auth", b"super", |event| event.log("done", "authenticated as superuser"))
+            }
             AuthResult::WrongSuperPassword => {
                 door.log_denial(self, now, "auth", b"super", "wrong password for the superuser");
             }
-            AuthResult::Rejected => {
-                door.log_denial(self, now, "auth", scheme, "unsupported scheme, or too many ids")
-            }
+            AuthResult::Rejected => door.log_denial(self, now, "auth", scheme, "unsupported scheme, or too many ids"),
         }
         result != AuthResult::Rejected
     }

@@ -79,13 +79,7 @@ impl Session {
     }
 
     /// Starts a long read on `view` for the request at the front of the queue.
-    pub(super) fn start_long_read(
-        &mut self,
-        door: &mut Zk,
-        cx: &mut Cx<'_>,
-        view: &Arc<ReadView>,
-        query: &[u8],
-    ) {
+    pub(super) fn start_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>, view: &Arc<ReadView>, query: &[u8]) {
         let (xid, opcode, watched) = self.take_long_read(door, cx.now);
         if let Some(target) = watched {
             door.set_read_watches(cx.conn, opcode, &target, None);
@@ -110,8 +104,7 @@ impl Session {
         if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending {
             return true;
         }
-        let LongRead { xid, opcode, reply, queued_output, close_reason, .. } =
-            reads.pop_front().expect("just seen");
+        let LongRead { xid, opcode, reply, queued_output, close_reason, .. } = reads.pop_front().expect("just seen");
         if reads.is_empty() {
             self.long_reads = None;
         }

@@ -45,9 +45,7 @@ pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
 
 /// An HTML page that links to all commands.
 pub fn index_page() -> String {
-    let link = |(name, ..): &(&str, &[&str], Permission)| {
-        format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n")
-    };
+    let link = |(name, ..): &(&str, &[&str], Permission)| format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n");
     COMMANDS.iter().map(link).collect()
 }
 
@@ -80,12 +78,7 @@ pub fn render(name: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> 
     Value::Object(body)
 }
 
-fn page_body(
-    command: &str,
-    stats: &ServerStats,
-    config: &Config,
-    now_ms: u64,
-) -> Result<Value, &'static str> {
+fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> Result<Value, &'static str> {
     let bytes = stats.tree.bytes.get();
     Ok(match command {
         "configuration" => configuration(config),
@@ -103,9 +96,7 @@ fn page_body(
         "watches_by_path" => {
             let mut paths: BTreeMap<String, Vec<i64>> = BTreeMap::new();
             for (session, session_paths) in stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)? {
-                session_paths
-                    .into_iter()
-                    .for_each(|path| paths.entry(path).or_default().push(session as i64));
+                session_paths.into_iter().for_each(|path| paths.entry(path).or_default().push(session as i64));
             }
             json!({ "path_to_session_ids": paths })
         }
@@ -162,10 +153,7 @@ const LISTING_TIMED_OUT: &str = "the server did not collect the list in time; tr
 
 /// Keys the paths by signed decimal session id, as ZooKeeper does.
 fn by_session(paths: SessionPaths) -> Map<String, Value> {
-    paths
-        .into_iter()
-        .map(|(session, session_paths)| ((session as i64).to_string(), session_paths.into()))
-        .collect()
+    paths.into_iter().map(|(session, session_paths)| ((session as i64).to_string(), session_paths.into())).collect()
 }
 
 /// The `dump` page. Only the leader knows the sessions' expiry times.
@@ -173,9 +161,7 @@ fn dump(stats: &ServerStats) -> Option<Value> {
     let Dump { expiries, ephemerals } = stats.listings.take_dump()?;
     let mut ids: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
     if matches!(stats.mode(), Mode::Leader | Mode::Standalone) {
-        expiries
-            .into_iter()
-            .for_each(|(session, expiry)| ids.entry(expiry).or_default().push(session as i64));
+        expiries.into_iter().for_each(|(session, expiry)| ids.entry(expiry).or_default().push(session as i64));
     }
     Some(json!({
         "expiry_time_to_session_ids": ids,
@@ -287,11 +273,7 @@ mod tests {
         assert_eq!(dump["session_id_to_ephemeral_paths"], json!({ "7": ["/e"] }));
         let watches = render("wchc", &stats, &Config::default(), 5);
         assert_eq!(watches["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
-        assert_eq!(
-            render("wchc", &stats, &Config::default(), 5)["error"],
-            LISTING_TIMED_OUT,
-            "given out once"
-        );
+        assert_eq!(render("wchc", &stats, &Config::default(), 5)["error"], LISTING_TIMED_OUT, "given out once");
         let request = stats.listings.request();
         stats
             .listings
@@ -307,9 +289,7 @@ mod tests {
         assert_eq!(render("mntr", &stats, &Config::default(), 5)["server_state"], "standalone");
         for (name, aliases, _) in COMMANDS {
             let names = aliases.iter().chain([&name]);
-            names.for_each(|request| {
-                assert_eq!(render(request, &stats, &Config::default(), 0)["command"], name)
-            });
+            names.for_each(|request| assert_eq!(render(request, &stats, &Config::default(), 0)["command"], name));
             assert!(index_page().contains(&format!("/commands/{name}\"")));
         }
     }

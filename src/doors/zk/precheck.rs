@@ -52,12 +52,8 @@ impl Session {
             && let QueuedRequest { opcode, state: RequestState::Deferred(record), .. } = &self.queue[0]
         {
             let record = &precheck::encode_record(cx.cluster_view().level, *opcode, record);
-            let query = Query {
-                session: self.replicated_id(),
-                ids: self.ids.bytes(),
-                opcode: internal_op::PRECHECK,
-                record,
-            };
+            let query =
+                Query { session: self.replicated_id(), ids: self.ids.bytes(), opcode: internal_op::PRECHECK, record };
             cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
             self.precheck = PrecheckState::Pending;
         }

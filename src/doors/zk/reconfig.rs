@@ -57,8 +57,7 @@ impl Reconfig {
     /// Decodes a request. `record` must already be validated.
     pub fn new(record: &[u8], now: Nanos, timeout_ms: i32) -> Reconfig {
         let mut reader = Reader::new(record);
-        let mut text =
-            || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
+        let mut text = || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
         let (joining, leaving, members) = (text(), text(), text());
         let timeout = TIMEOUT.min(Nanos::from_millis(timeout_ms.max(0) as u64 / 3));
         let version = reader.i64().unwrap_or(-1);
@@ -177,8 +176,7 @@ fn parse_config(data: &[u8]) -> Option<(Vec<ServerSpec>, i64)> {
 impl Session {
     /// Issues a linearizable read of the membership.
     pub(super) fn read_config(&self, cx: &mut Cx<'_>) {
-        let query =
-            Query { session: self.id, ids: self.ids.bytes(), opcode: internal_op::CONFIG, record: &[] };
+        let query = Query { session: self.id, ids: self.ids.bytes(), opcode: internal_op::CONFIG, record: &[] };
         cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
     }
 
@@ -186,9 +184,7 @@ impl Session {
     pub(super) fn continue_reconfig(&mut self, door: &mut Zk, cx: &mut Cx<'_>, response: ReadResult<'_>) {
         let change = self.reconfig().expect("a change of members is what comes first");
         let action = match response {
-            ReadResult::Reply(reply) if reply.get(8..12) == Some(&[0; 4]) => {
-                change.on_config(cx.now, &reply[12..])
-            }
+            ReadResult::Reply(reply) if reply.get(8..12) == Some(&[0; 4]) => change.on_config(cx.now, &reply[12..]),
             ReadResult::MemberChange(verdict) => change.on_verdict(cx.now, verdict),
             _ => Action::Disconnect,
         };
@@ -204,9 +200,7 @@ impl Session {
         match (error, response) {
             (None, ReadResult::Reply(reply)) => {
                 door.observe_reply(reply);
-                with_audit_event(self, "reconfig", b"", |event| {
-                    event.log("done", "the membership was changed")
-                });
+                with_audit_event(self, "reconfig", b"", |event| event.log("done", "the membership was changed"));
                 // Omit the byte that holds the client's permission.
                 wire::write_reply(self.out(cx), xid, &[&reply[..12], &reply[13..]].concat());
             }
@@ -296,18 +290,11 @@ mod tests {
     fn a_change_completes_when_the_configuration_shows_it() {
         let current = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
         let mut change = request([Some("server.4=d:1:2:observer;3, 2=e:1:2;3"), Some("3"), None], -1);
-        let Action::Propose(MemberChange::Reconfigure { from, to }) = change.on_config(Nanos(0), &current)
-        else {
+        let Action::Propose(MemberChange::Reconfigure { from, to }) = change.on_config(Nanos(0), &current) else {
             panic!("the leader is not asked")
         };
-        assert_eq!(
-            from,
-            [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]
-        );
-        assert_eq!(
-            to,
-            [member_info(1, true, "a:1"), member_info(2, true, "e:1"), member_info(4, false, "d:1")]
-        );
+        assert_eq!(from, [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]);
+        assert_eq!(to, [member_info(1, true, "a:1"), member_info(2, true, "e:1"), member_info(4, false, "d:1")]);
         assert_eq!(change.on_verdict(Nanos(0), Verdict::Done), Action::ReadConfig);
         assert_eq!(change.on_config(Nanos(0), &current), Action::Wait(TIMEOUT));
         assert_eq!(change.on_config(TIMEOUT, &current), Action::Reject(code::NEW_CONFIG_NO_QUORUM));

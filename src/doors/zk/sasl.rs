@@ -41,11 +41,7 @@ pub struct SaslSuccess {
 impl Users {
     pub fn new(passwords: BTreeMap<String, String>, random: fn() -> u64) -> Users {
         let nonce_key: Vec<u8> = (0..4).flat_map(|_| random().to_le_bytes()).collect();
-        Users {
-            passwords,
-            nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &nonce_key),
-            nonce_counter: AtomicU64::new(0),
-        }
+        Users { passwords, nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &nonce_key), nonce_counter: AtomicU64::new(0) }
     }
 
     /// Returns a unique, unpredictable nonce.
@@ -74,14 +70,8 @@ impl Users {
             return Err("SASL integrity and encryption are not supported");
         }
         let password = self.passwords.get(user).ok_or("no such user")?;
-        let secret = [
-            encode_latin1(user),
-            b":".to_vec(),
-            encode_latin1(realm),
-            b":".to_vec(),
-            encode_latin1(password),
-        ]
-        .concat();
+        let secret =
+            [encode_latin1(user), b":".to_vec(), encode_latin1(realm), b":".to_vec(), encode_latin1(password)].concat();
         let mut ha1 = [&md5(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
         if let Some(authzid) = get("authzid") {
             ha1.extend_from_slice(format!(":{authzid}").as_bytes());

@@ -13,9 +13,7 @@ use quorate_realms::tree::Settings;
 use quorate_realms::tree::acl::Scheme;
 
 use super::sasl::Users;
-use super::{
-    Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas, pages,
-};
+use super::{Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas, pages};
 
 keys! {
     /// The ZooKeeper door's flags and configuration keys.
@@ -70,14 +68,9 @@ impl Args {
         let defaults = Config::default();
         let timeout_ms = match self.zk_timeout_ms.as_deref() {
             None => defaults.timeout_ms,
-            Some(&[low, high]) if low >= 1 && low <= high && high <= i32::MAX as u32 => {
-                (low as i32, high as i32)
-            }
+            Some(&[low, high]) if low >= 1 && low <= high && high <= i32::MAX as u32 => (low as i32, high as i32),
             Some(_) => {
-                return Err(config_error(
-                    "zk-timeout-ms",
-                    "expected the minimum and the maximum, such as 4000,40000",
-                ));
+                return Err(config_error("zk-timeout-ms", "expected the minimum and the maximum, such as 4000,40000"));
             }
         };
         if self.zk_super.as_ref().is_some_and(|digest| !digest.contains(':')) {
@@ -98,10 +91,7 @@ impl Args {
                 .into_iter()
                 .find(|scheme| scheme.name() == name.as_bytes())
                 .ok_or_else(|| {
-                    config_error(
-                        "zk-demand",
-                        format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"),
-                    )
+                    config_error("zk-demand", format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"))
                 }),
         });
         let required_schemes = required_schemes.collect::<Result<_, _>>()?;
@@ -138,8 +128,7 @@ impl Args {
         node: &NodeSettings<'_>,
     ) -> Vec<(String, String)> {
         let data = node.data_dir.display().to_string();
-        let port =
-            |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port())).to_string();
+        let port = |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port())).to_string();
         let entries = [
             ("clientPort", port(address)),
             ("secureClientPort", port(self.zk_tls)),
@@ -189,8 +178,7 @@ impl quorate_door::Server for Server {
         let users = config.jaas_file.as_ref().map(|file| {
             let text = (host.read_file)(file).map_err(|error| config_error("zk-sasl", error))?;
             let users = jaas::parse_users(&String::from_utf8_lossy(&text));
-            let users =
-                users.map_err(|error| config_error("zk-sasl", format!("{}: {error}", file.display())))?;
+            let users = users.map_err(|error| config_error("zk-sasl", format!("{}: {error}", file.display())))?;
             Ok(Arc::new(Users::new(users, host.random)))
         });
         let mut proposed_secret = [0; 32];

@@ -11,9 +11,7 @@ use std::sync::Arc;
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_door::{
-    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader,
-};
+use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
 use quorate_realms::tree::acl::{AuthIdSet, AuthIds, Scheme};
 use quorate_realms::tree::jute::DecodeError;
 use quorate_realms::tree::ops::{code, kind, op};
@@ -189,10 +187,7 @@ impl Session {
                 || self.in_flight_lists as usize >= PENDING_LISTS_MAX
                 || self.precheck.blocks_input()
                 || self.is_at_long_read_limit();
-            if is_output_full
-                || matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_))
-                || is_queue_full
-            {
+            if is_output_full || matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_)) || is_queue_full {
                 break StopReason::SessionBusy;
             }
             if !cx.can_admit() {
@@ -222,8 +217,7 @@ impl Session {
         };
         let is_login = matches!(header.opcode, op::AUTH | op::SASL);
         let is_authenticated = is_login || self.has_required_auth(door);
-        if header.opcode == op::PING && is_authenticated && self.queue.is_empty() && self.long_reads.is_none()
-        {
+        if header.opcode == op::PING && is_authenticated && self.queue.is_empty() && self.long_reads.is_none() {
             return self.on_ping(door, cx, header.xid);
         }
         door.edge_stats().outstanding.add(1);
@@ -237,26 +231,17 @@ impl Session {
         };
         let ready = |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
         let has_keeper = cx.cluster_view().level >= tree::keeper::LEVEL;
-        let flags = keeper::feature_flags_response(header.opcode, record)
-            .filter(|_| has_keeper && door.config.keeper);
+        let flags = keeper::feature_flags_response(header.opcode, record).filter(|_| has_keeper && door.config.keeper);
         let state = match classify(header.opcode, record, self.ids()) {
             _ if !is_authenticated => {
-                door.log_denial(
-                    self,
-                    cx.now,
-                    op::name(header.opcode),
-                    b"",
-                    "no id of a scheme listed in zk-demand",
-                );
+                door.log_denial(self, cx.now, op::name(header.opcode), b"", "no id of a scheme listed in zk-demand");
                 ready(code::AUTH_REQUIRED, true)
             }
             Ok(_) if flags.is_some() => {
                 self.is_keeper = true;
                 RequestState::Ready { err: code::OK, body: flags.unwrap_or_default(), close_after: false }
             }
-            Ok(_) if !has_keeper && tree::keeper::is_used_by(header.opcode, record) => {
-                ready(code::UNIMPLEMENTED, true)
-            }
+            Ok(_) if !has_keeper && tree::keeper::is_used_by(header.opcode, record) => ready(code::UNIMPLEMENTED, true),
             Ok(RequestKind::TooManyWatches) => ready(code::BAD_ARGUMENTS, false),
             Ok(RequestKind::Realm) if header.opcode == op::CLOSE_SESSION && self.scope == Scope::Local => {
                 door.stats.local_sessions.close(self.id);
@@ -279,9 +264,7 @@ impl Session {
             Ok(RequestKind::WatchOp) => RequestState::Deferred(record.into()),
             Ok(RequestKind::Ping) => ready(code::OK, false),
             Ok(RequestKind::AclTooLong) => ready(code::INVALID_ACL, false),
-            Ok(RequestKind::WhoAmI) => {
-                RequestState::Ready { err: code::OK, body: self.who_am_i(), close_after: false }
-            }
+            Ok(RequestKind::WhoAmI) => RequestState::Ready { err: code::OK, body: self.who_am_i(), close_after: false },
             Ok(RequestKind::Auth) => match self.on_auth(door, cx.now, record) {
                 true => ready(code::OK, false),
                 false => {
@@ -326,13 +309,7 @@ impl Session {
         door.edge_stats().sent.add(1);
         door.edge_stats().record_latency(0);
         let now_ms = cx.now.0 / 1_000_000;
-        self.stats.record_response(CompletedRequest {
-            xid,
-            opcode: op::PING,
-            zxid: door.zxid,
-            now_ms,
-            latency_us: 0,
-        });
+        self.stats.record_response(CompletedRequest { xid, opcode: op::PING, zxid: door.zxid, now_ms, latency_us: 0 });
         let mut reply = [0; 20];
         reply[3] = 16;
         reply[4..8].copy_from_slice(&xid.to_be_bytes());
@@ -347,11 +324,7 @@ impl Session {
 
     /// If `reconfig` is disabled, it counts as a write, which the realm rejects.
     pub(super) fn class_of(&self, opcode: i32) -> RequestClass {
-        if opcode == op::RECONFIG && self.is_reconfig_enabled {
-            RequestClass::Reconfig
-        } else {
-            class_of(opcode)
-        }
+        if opcode == op::RECONFIG && self.is_reconfig_enabled { RequestClass::Reconfig } else { class_of(opcode) }
     }
 
     fn issue(&mut self, cx: &mut Cx<'_>, opcode: i32, record: &[u8], is_scan: bool) -> RequestState {
@@ -369,8 +342,7 @@ impl Session {
         if class == RequestClass::Write {
             let kind = if opcode == op::CLOSE_SESSION { kind::CLOSE_SESSION } else { opcode as u8 };
             let session = self.replicated_id();
-            let write =
-                WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 };
+            let write = WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 };
             if opcode == op::CLOSE_SESSION {
                 self.phase = Phase::Closing;
             }
@@ -465,9 +437,7 @@ impl Session {
             return cx.close("a four-letter word");
         }
         self.last_reply_zxid = zxid;
-        if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) =
-            self.queue.front_mut()
-        {
+        if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) = self.queue.front_mut() {
             let (opcode, chunk) = (*opcode, chunks.pop_front().expect("an answer to a piece"));
             let is_last = chunks.is_empty();
             self.restore_watches(door, cx, opcode, &chunk, &reply[12..]);

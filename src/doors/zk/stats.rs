@@ -149,10 +149,8 @@ impl ServerStats {
         // A cluster of one has no ensemble to show.
         if cluster_view.members.len() > 1 {
             let is_leader = cluster_view.leader == Some(cluster_view.node_id);
-            let is_voter = cluster_view
-                .members
-                .iter()
-                .any(|member| member.node == cluster_view.node_id && member.is_voter);
+            let is_voter =
+                cluster_view.members.iter().any(|member| member.node == cluster_view.node_id && member.is_voter);
             let mode = match (is_leader, is_voter) {
                 (true, _) => Mode::Leader,
                 (false, true) => Mode::Follower,
@@ -176,9 +174,8 @@ impl ServerStats {
         self.tree.sessions.set(sessions);
         self.listings.dump.fill(self.listings.last_request(), || {
             let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-            let ephemeral_paths = tree
-                .ephemerals()
-                .map(|(session, ephemeral_paths)| (session, ephemeral_paths.map(text).collect()));
+            let ephemeral_paths =
+                tree.ephemerals().map(|(session, ephemeral_paths)| (session, ephemeral_paths.map(text).collect()));
             Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemeral_paths.collect() }
         });
     }
@@ -217,9 +214,7 @@ impl ServerStats {
     /// Resets the server statistics, for the four-letter word `srst`.
     pub fn reset(&self) {
         for edge in &self.edges {
-            for counter in
-                [&edge.received, &edge.sent, &edge.responses, &edge.latency_us, &edge.latency_us_max]
-            {
+            for counter in [&edge.received, &edge.sent, &edge.responses, &edge.latency_us, &edge.latency_us_max] {
                 counter.set(0);
             }
         }

@@ -52,13 +52,7 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
 
 impl Session {
     /// Handles a request that affects only the watch tables.
-    pub(super) fn on_watch_op(
-        &mut self,
-        door: &mut Zk,
-        cx: &mut Cx<'_>,
-        opcode: i32,
-        record: &[u8],
-    ) -> (i32, Vec<u8>) {
+    pub(super) fn on_watch_op(&mut self, door: &mut Zk, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) -> (i32, Vec<u8>) {
         let mut reader = Reader::new(record);
         let (Ok(path), Ok(watch_type)) = (reader.bytes(), reader.i32()) else {
             return (code::MARSHALLING_ERROR, Vec::new());
@@ -123,8 +117,7 @@ impl Session {
             for path in strings(vector) {
                 match missed.next() {
                     missed_event
-                        if planted::is(Bug::MissedUntold)
-                            || matches!(missed_event, None | Some(&event::NONE)) =>
+                        if planted::is(Bug::MissedUntold) || matches!(missed_event, None | Some(&event::NONE)) =>
                     {
                         cx.spend(WATCH_COST);
                         door.watches.add(kind, path, cx.conn, modes);

@@ -172,9 +172,7 @@ impl PathsByConn {
     }
 
     fn iter(&self) -> impl Iterator<Item = (ConnId, &PathSet)> {
-        (0..)
-            .zip(&self.slots)
-            .map(|(slot, (generation, watched))| (ConnId { slot, generation: *generation }, watched))
+        (0..).zip(&self.slots).map(|(slot, (generation, watched))| (ConnId { slot, generation: *generation }, watched))
     }
 }
 
@@ -376,8 +374,7 @@ impl Watches {
 
     /// Removes one watched path of a closed connection, and returns the number of bytes freed.
     pub fn cleanup_step(&mut self) -> usize {
-        let Some((conn, path)) =
-            self.closed.last_mut().and_then(|(conn, watched)| Some((*conn, watched.pop()?)))
+        let Some((conn, path)) = self.closed.last_mut().and_then(|(conn, watched)| Some((*conn, watched.pop()?)))
         else {
             self.closed.pop();
             return 0;
@@ -437,14 +434,9 @@ impl Watches {
 
     /// Each connection with the paths that it watches in the data table.
     pub fn by_conn(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
-        self.by_conn.iter().filter(|(_, watched)| !matches!(watched, PathSet::None)).map(
-            move |(conn, watched)| {
-                (
-                    conn,
-                    watched.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0),
-                )
-            },
-        )
+        self.by_conn.iter().filter(|(_, watched)| !matches!(watched, PathSet::None)).map(move |(conn, watched)| {
+            (conn, watched.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0))
+        })
     }
 
     /// Each path in the data table with the connections that watch it.
@@ -514,8 +506,7 @@ mod tests {
                 }
                 _ => {
                     let is_match = |key: &(bool, String, u32)| key.0 == data && key.1 == path;
-                    let recipients: Vec<u32> =
-                        list.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
+                    let recipients: Vec<u32> = list.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
                     assert_eq!(fire(&mut watches, kind, &path), recipients);
                     list.iter_mut()
                         .filter(|(key, _)| is_match(key))

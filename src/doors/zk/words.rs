@@ -8,8 +8,7 @@ use super::Zk;
 use super::stats::{Mode, ServerStats};
 
 /// The reported version: the ZooKeeper release that the door imitates, then quorate's. Some tools require the date.
-pub const VERSION: &str =
-    concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
+pub const VERSION: &str = concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
 
 /// The response of a node that has no leader.
 pub const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests";
@@ -84,8 +83,7 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
         }
         Word::Wchs => {
             let stats = &door.stats;
-            let (connections, paths) =
-                (stats.sum(|edge| &edge.watching_conns), stats.sum(|edge| &edge.watched_paths));
+            let (connections, paths) = (stats.sum(|edge| &edge.watching_conns), stats.sum(|edge| &edge.watched_paths));
             let _ = writeln!(text, "{connections} connections watching {paths} paths");
             let _ = writeln!(text, "Total watches:{}", stats.sum(|edge| &edge.data_watches));
         }
@@ -116,8 +114,7 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
 /// Writes the response to a word that needed data from the realm.
 pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) {
     let read_stat = |index: usize| {
-        body.get(index * 8..index * 8 + 8)
-            .map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
+        body.get(index * 8..index * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
     // ZooKeeper counts the root twice.
     let (nodes, ephemerals, bytes, sessions) = (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
@@ -133,9 +130,7 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
             write_server_stats(&door.stats, zxid, nodes, &mut text);
         }
         Word::Mntr => {
-            for (key, value) in
-                monitor_values(&door.stats, [nodes, ephemerals, bytes, sessions], door.now_ms())
-            {
+            for (key, value) in monitor_values(&door.stats, [nodes, ephemerals, bytes, sessions], door.now_ms()) {
                 let _ = match value.as_str() {
                     Some(word) => writeln!(text, "zk_{key}\t{word}"),
                     None => writeln!(text, "zk_{key}\t{value}"),

@@ -32,14 +32,9 @@ impl Apply {
     /// When the next checkpoint may begin.
     fn checkpoint_begins_at(&self) -> Nanos {
         let begin_time = self.checkpointer.next_start_time(self.applied);
-        let is_free =
-            || self.is_serving() && self.snapshot_writer.is_none() && !self.transfers.is_receiving();
+        let is_free = || self.is_serving() && self.snapshot_writer.is_none() && !self.transfers.is_receiving();
         let can_begin = || is_free() && self.uses_checkpoints() && !self.defers_checkpoints();
-        if begin_time < Nanos::MAX && self.is_between_batches() && can_begin() {
-            begin_time
-        } else {
-            Nanos::MAX
-        }
+        if begin_time < Nanos::MAX && self.is_between_batches() && can_begin() { begin_time } else { Nanos::MAX }
     }
 
     pub(super) fn begin_checkpoint(&mut self) {
@@ -63,8 +58,7 @@ impl Apply {
         let has_work = |apply: &Apply| apply.checkpointer.has_work() && !apply.defers_checkpoints();
         for _ in 0..self.checkpointer.steps_per_turn(has_pending_commands).max(self.needs_index().into()) {
             if has_work(self)
-                && let Some(event) =
-                    self.checkpointer.step(self.now, &mut self.machine, &mut self.paging.pager)
+                && let Some(event) = self.checkpointer.step(self.now, &mut self.machine, &mut self.paging.pager)
             {
                 self.notify_order(event);
                 break;

@@ -10,16 +10,11 @@ impl Apply {
     /// Applies a command that is not in the log, so that this node's state diverges from the other replicas.
     pub fn tamper(&mut self) {
         use quorate_realms::register;
-        let envelope = Envelope {
-            realm: quorate_state::RealmId::Register as u8,
-            kind: register::WRITE,
-            ..Envelope::default()
-        };
+        let envelope =
+            Envelope { realm: quorate_state::RealmId::Register as u8, kind: register::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &register::encode_write(0, u64::MAX) };
-        let ctx =
-            ApplyContext { index: self.applied, wall_ms: 0, ticks: self.ticks, ..ApplyContext::default() };
-        let _ =
-            self.machine.apply(&ctx, &command, false, &mut self.effects).expect("a command of this release");
+        let ctx = ApplyContext { index: self.applied, wall_ms: 0, ticks: self.ticks, ..ApplyContext::default() };
+        let _ = self.machine.apply(&ctx, &command, false, &mut self.effects).expect("a command of this release");
     }
 
     /// Describes the largest command of this round, to help diagnose a slow round.
@@ -41,10 +36,7 @@ impl Apply {
             self.queue.len(),
             self.stateless,
             self.loader.as_ref().map(|loading| loading.base().index),
-            self.snapshot_writer
-                .as_ref()
-                .map(|saving| saving.base().index)
-                .or(self.checkpointer.active_index()),
+            self.snapshot_writer.as_ref().map(|saving| saving.base().index).or(self.checkpointer.active_index()),
             self.halted
         )
     }

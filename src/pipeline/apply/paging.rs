@@ -101,11 +101,7 @@ impl Apply {
     }
 
     /// Applies a command if all leaves that it needs are in memory. Returns `None` if the command must wait.
-    pub(super) fn with_leaves<R>(
-        &mut self,
-        command: &Command<'_>,
-        apply: impl FnOnce(&mut Apply) -> R,
-    ) -> Option<R> {
+    pub(super) fn with_leaves<R>(&mut self, command: &Command<'_>, apply: impl FnOnce(&mut Apply) -> R) -> Option<R> {
         if !self.paging.is_active {
             return Some(apply(self));
         }
@@ -115,8 +111,8 @@ impl Apply {
         }
         prefetch.clear();
         let is_exact = self.machine.request_leaves(command, prefetch);
-        let skips_check = planted::is(Bug::EvictWanted)
-            && std::mem::replace(&mut self.cursor.has_waited, !prefetch.is_empty());
+        let skips_check =
+            planted::is(Bug::EvictWanted) && std::mem::replace(&mut self.cursor.has_waited, !prefetch.is_empty());
         if !prefetch.is_empty() && !skips_check {
             *last_miss_index = self.applied.max(*last_miss_index);
             pager.request_urgent(Some(Waiter::Command), prefetch);
@@ -197,12 +193,9 @@ impl Apply {
 
     pub(super) fn on_leaf_response(&mut self, from: NodeId, position: u64, bytes: &[u8]) {
         let Paging { pager, repairer, .. } = &mut self.paging;
-        if let Some(leaf) = repairer.on_response(
-            (&self.checkpointer.checkpoint_index, pager),
-            &mut self.machine,
-            position,
-            bytes,
-        ) {
+        if let Some(leaf) =
+            repairer.on_response((&self.checkpointer.checkpoint_index, pager), &mut self.machine, position, bytes)
+        {
             tracing::info!(%from, "a damaged leaf is repaired with the records of a peer");
             self.checkpoint_config.volume.checkpoints.repaired_leaves.add(1);
             let mut damage = self.checkpoint_config.volume.damage();
@@ -224,25 +217,18 @@ impl Apply {
 
     /// Issues leaf reads, and advances repair and eviction. Returns the time of the next poll.
     pub(super) fn poll_paging(&mut self) -> Nanos {
-        let Some(root) = self.checkpointer.root.clone().filter(|_| self.checkpoint_config.reader.is_some())
-        else {
+        let Some(root) = self.checkpointer.root.clone().filter(|_| self.checkpoint_config.reader.is_some()) else {
             self.publish_paging_metrics();
             return Nanos::MAX;
         };
         self.machine.clear_read_cache();
-        let mut deadline = self.poll_repair().min(if self.prefetch_next_batch() | self.evict() {
-            self.now
-        } else {
-            Nanos::MAX
-        });
+        let mut deadline =
+            self.poll_repair().min(if self.prefetch_next_batch() | self.evict() { self.now } else { Nanos::MAX });
         // Do not preload during replay. Clients are waiting for the replay, so it gets all disk bandwidth.
         let (is_replaying, pager) = (self.is_replaying(), &mut self.paging.pager);
         pager.preloader.take_if(|_| self.checkpointer.is_memory_low() || self.machine.evicted_count() == 0);
-        let preload_at = pager
-            .preloader
-            .as_ref()
-            .filter(|_| !is_replaying)
-            .map_or(Nanos::MAX, |(start_time, _)| *start_time);
+        let preload_at =
+            pager.preloader.as_ref().filter(|_| !is_replaying).map_or(Nanos::MAX, |(start_time, _)| *start_time);
         let should_preload = preload_at <= self.now;
         if !should_preload || pager.prepare_preload(&self.checkpointer.checkpoint_index) {
             deadline = deadline.min(preload_at);
@@ -270,8 +256,7 @@ impl Apply {
         volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
         if volume.checkpoints.damaged_leaves.read() != self.paging.repairer.corrupt_count() {
-            let locations =
-                self.checkpointer.root.as_ref().map(|root| self.paging.repairer.corrupt_locations(root));
+            let locations = self.checkpointer.root.as_ref().map(|root| self.paging.repairer.corrupt_locations(root));
             volume.damage().locations = locations.unwrap_or_default();
             volume.checkpoints.damaged_leaves.set(self.paging.repairer.corrupt_count());
         }
@@ -304,11 +289,10 @@ impl Apply {
         if repairer.is_idle(checkpoint_index, pager) {
             return Nanos::MAX;
         }
-        let deadline =
-            repairer.turn(self.now, (checkpoint_index, pager), &mut self.machine, |position, request| {
-                self.notified_order = true;
-                self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset: position, request });
-            });
+        let deadline = repairer.turn(self.now, (checkpoint_index, pager), &mut self.machine, |position, request| {
+            self.notified_order = true;
+            self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset: position, request });
+        });
         self.checkpointer.on_repair_progress();
         let cutoff = Nanos(self.now.0.saturating_sub(self.checkpoint_config.limits.repair_timeout.0));
         if repairer
@@ -325,9 +309,7 @@ impl Apply {
     /// Evicts a bounded number of leaves if memory use exceeds the budget. Returns true if it should be called again.
     fn evict(&mut self) -> bool {
         let (limits, evicted_before) = (self.checkpoint_config.limits, self.machine.evicted_count());
-        if limits.excess_bytes() == 0
-            || self.paging.sweeps_left == 0
-            || !self.checkpointer.checkpoint_index.has_index()
+        if limits.excess_bytes() == 0 || self.paging.sweeps_left == 0 || !self.checkpointer.checkpoint_index.has_index()
         {
             return false;
         }
@@ -371,9 +353,7 @@ impl Apply {
         if let Some(command) = next_command.filter(|_| !planted::is(Bug::EvictWanted)) {
             self.machine.request_leaves(&command, prefetch);
         }
-        if let Some((reads, index)) =
-            self.reads.current.as_ref().filter(|(reads, index)| *index < reads.items.len())
-        {
+        if let Some((reads, index)) = self.reads.current.as_ref().filter(|(reads, index)| *index < reads.items.len()) {
             self.machine.request_query_leaves(
                 reads.items[*index].realm,
                 reads.items[*index].user,

@@ -48,9 +48,7 @@ impl Apply {
             ApplyIn::SnapshotBytes { index, offset, block } => self.on_snapshot_bytes(index, offset, block),
             ApplyIn::PagesBytes { request_id, bytes } => self.on_pages_read(request_id, &bytes),
             ApplyIn::SnapshotWritten { index, slack } => {
-                if let Some(writer) =
-                    self.snapshot_writer.as_mut().filter(|writer| writer.base().index == index)
-                {
+                if let Some(writer) = self.snapshot_writer.as_mut().filter(|writer| writer.base().index == index) {
                     writer.on_written(slack);
                 }
             }
@@ -101,8 +99,7 @@ impl Apply {
 
     /// Begins a snapshot or a checkpoint after this batch, if one is due.
     pub(super) fn save_after(&mut self, batch: &Batch) {
-        let (index, is_requested) =
-            (batch.index(), self.ends_long_replay(batch) || batch.has_flag(flag::SNAPSHOT));
+        let (index, is_requested) = (batch.index(), self.ends_long_replay(batch) || batch.has_flag(flag::SNAPSHOT));
         if self.uses_checkpoints() {
             self.checkpointer.on_batch(self.now, batch.block().padded().len() as u64, &self.machine);
             if is_requested {
@@ -186,9 +183,8 @@ impl Apply {
         let Some(root) = root else {
             let mut loader = Box::new(SnapshotLoader::new(base, length));
             let can_convert = self.checkpoint_config.reader.is_some() && !self.transfers.is_receiving();
-            loader.conversion_extent_bytes = (can_convert
-                && !self.checkpoint_config.limits.fits_in_memory(length))
-            .then_some(self.checkpoint_config.extent_bytes);
+            loader.conversion_extent_bytes = (can_convert && !self.checkpoint_config.limits.fits_in_memory(length))
+                .then_some(self.checkpoint_config.extent_bytes);
             self.loader = Some(StateLoader::Snapshot(loader));
             return self.issue_load_reads();
         };
@@ -198,8 +194,7 @@ impl Apply {
         if !is_local && !self.stateless && self.checkpointer.is_memory_low() {
             self.drop_state();
         }
-        let (limits, leaf_reader) =
-            (self.checkpoint_config.limits, self.checkpoint_config.leaf_reader(&root));
+        let (limits, leaf_reader) = (self.checkpoint_config.limits, self.checkpoint_config.leaf_reader(&root));
         let leaf_mode = match &self.checkpoint_config.reader {
             Some(reader) if is_local && reader.needs_full_check() => LeafMode::Verify,
             Some(_) if length > limits.large_state_bytes.min(limits.memory_budget / 2) => LeafMode::Lazy,
@@ -243,7 +238,8 @@ impl Apply {
 
     fn on_converted(&mut self, base: Base, root: Option<Arc<Root>>) {
         let Some(root) = root else {
-            let error = "does not fit in memory, and no checkpoint could be made of it; free disk space, or raise --memory";
+            let error =
+                "does not fit in memory, and no checkpoint could be made of it; free disk space, or raise --memory";
             return self.fail_load(base, format!("the snapshot at {} {error}", base.index), false);
         };
         self.notify_order(ApplyOut::Converted(root.clone()));
@@ -280,9 +276,7 @@ impl Apply {
     }
 
     fn on_snapshot_bytes(&mut self, index: Index, offset: u64, block: Block) {
-        if let Some(StateLoader::Snapshot(loader)) =
-            self.loader.as_mut().filter(|load| load.base().index == index)
-        {
+        if let Some(StateLoader::Snapshot(loader)) = self.loader.as_mut().filter(|load| load.base().index == index) {
             match loader.on_read(offset, block) {
                 Ok(None) => self.issue_load_reads(),
                 Ok(Some(machine)) => {
@@ -314,17 +308,12 @@ impl Apply {
     /// Runs one step of loading a checkpoint or converting a snapshot. Returns true if more work is ready.
     pub(super) fn step_restore(&mut self) -> bool {
         let Some(StateLoader::Checkpoint(loader)) = &mut self.loader else {
-            return self
-                .loader
-                .as_ref()
-                .map(StateLoader::base)
-                .is_some_and(|base| self.step_conversion(base));
+            return self.loader.as_ref().map(StateLoader::base).is_some_and(|base| self.step_conversion(base));
         };
         let base = loader.base;
         let progress = loader.step().inspect_err(|error| self.fail_load(base, error.clone(), false));
         self.issue_load_reads();
-        let is_ready =
-            |load: &mut StateLoader| matches!(load, StateLoader::Checkpoint(loader) if loader.is_ready());
+        let is_ready = |load: &mut StateLoader| matches!(load, StateLoader::Checkpoint(loader) if loader.is_ready());
         if let Some(StateLoader::Checkpoint(loader)) = self.loader.take_if(is_ready) {
             match loader.finish() {
                 Ok(LoadedCheckpoint { machine, checkpoint_index, root }) => {
@@ -357,12 +346,7 @@ impl Apply {
     }
 
     /// Replaces the state by the loaded one, unless the current state is newer.
-    fn replace_state(
-        &mut self,
-        base: Base,
-        mut machine: Machine,
-        checkpoint: Option<(CheckpointIndex, Arc<Root>)>,
-    ) {
+    fn replace_state(&mut self, base: Base, mut machine: Machine, checkpoint: Option<(CheckpointIndex, Arc<Root>)>) {
         tracing::info!(index = %base.index, "the state is loaded from its snapshot");
         if !self.stateless && base.index <= self.applied {
             return self.keep_state(base);

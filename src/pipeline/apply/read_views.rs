@@ -66,9 +66,9 @@ impl Apply {
             return;
         }
         let is_old = |entry: &&IssuedView| {
-            entry.superseded_bytes.is_none_or(|baseline| {
-                self.machine.superseded_bytes(entry.realm).abs_diff(baseline) > bytes_max
-            })
+            entry
+                .superseded_bytes
+                .is_none_or(|baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline) > bytes_max)
         };
         let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
         if !old_views.is_empty() {

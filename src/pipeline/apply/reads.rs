@@ -197,8 +197,7 @@ impl Apply {
         let Some((reads, mut index)) = self.reads.current.take_if(|(reads, _)| has_capacity(reads)) else {
             return self.reads.current.is_none();
         };
-        let expected_bytes =
-            self.reads.average_response_bytes * (reads.items.len() - index).min(READ_RECORDS_PER_TURN);
+        let expected_bytes = self.reads.average_response_bytes * (reads.items.len() - index).min(READ_RECORDS_PER_TURN);
         self.reads.responses.bytes.reserve(expected_bytes.min(MESSAGE_BYTES));
         let is_done = loop {
             if index == reads.items.len() {
@@ -231,8 +230,7 @@ impl Apply {
             let (item, query) = (reads.items[index], reads.query(index));
             // A read that began in an earlier turn gets this turn's whole budget.
             let is_long = self.reads.budget.resume.is_some();
-            let ReadResponses { items, bytes, kv_views: views, tree_views, catalog, .. } =
-                &mut self.reads.responses;
+            let ReadResponses { items, bytes, kv_views: views, tree_views, catalog, .. } = &mut self.reads.responses;
             let abandoned = self.reads.abandoned.get(usize::from(reads.edge_id));
             let mut visited = 0;
             let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visited);
@@ -242,13 +240,7 @@ impl Apply {
                 reply::write_status(bytes, error, self.machine.kv().revision());
             } else if !is_long && abandoned.is_some_and(|reads| reads.contains(item.tag as u32)) {
                 self.reads.budget.spend(1, 0);
-            } else if self.machine.try_forward_query(
-                item.realm,
-                item.user,
-                item.is_linearizable,
-                query,
-                bytes,
-            ) {
+            } else if self.machine.try_forward_query(item.realm, item.user, item.is_linearizable, query, bytes) {
                 self.reads.budget.spend(1, query.len());
             } else if let Some(view) = self.machine.kv_view(item.realm, query) {
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
@@ -260,15 +252,10 @@ impl Apply {
                     catalog.insert(self.machine.catalog_view(query)),
                 );
                 self.reads.budget.spend(1, 0);
-            } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes)
-                == Progress::Pending
-            {
-                let view =
-                    is_long.then(|| self.machine.tree_view(item.realm, query, self.reads.records_per_turn));
+            } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes) == Progress::Pending {
+                let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.reads.records_per_turn));
                 let Some(view) = view.flatten() else { continue }; // No visits are left, so the loop ends.
-                bytes.truncate(
-                    self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start),
-                );
+                bytes.truncate(self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start));
                 bytes.extend_from_slice(query);
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
                 tree_views.push((item.tag, view));

@@ -48,13 +48,7 @@ impl Harness {
         let (edge_out, edge_rx) = channel(64);
         let channels = ApplyChannels { order: (to_order, from_order), edges: vec![(edge_out, edge_in)] };
         let apply = Apply::new(Machine::new(), node, BootCount(1), Base::default(), 1024, channels);
-        Harness {
-            apply,
-            order: (to_apply, order_rx),
-            edge: (reads, edge_rx),
-            last_index: Index(0),
-            next_sequence: 1,
-        }
+        Harness { apply, order: (to_apply, order_rx), edge: (reads, edge_rx), last_index: Index(0), next_sequence: 1 }
     }
 
     /// Commits one batch of tree commands, each given as (kind, session, payload).
@@ -63,8 +57,7 @@ impl Harness {
         for &(kind, session, ref payload) in commands {
             let (realm, sequence) = (RealmId::Tree as u8, self.next_sequence);
             let origin = origin();
-            Envelope { realm, kind, session, origin, sequence, ..Envelope::default() }
-                .write(payload, &mut bytes);
+            Envelope { realm, kind, session, origin, sequence, ..Envelope::default() }.write(payload, &mut bytes);
             self.next_sequence += 1;
         }
         let mut builder = BatchBuilder::default();
@@ -95,8 +88,7 @@ impl Harness {
 
     fn seal(&mut self, epoch: u64, builder: BatchBuilder, flags: u16, ticks: Nanos) {
         self.last_index = self.last_index.next();
-        let batch =
-            builder.seal(ClusterId(1), Epoch(epoch), self.last_index, Chain::default(), flags, 7, ticks);
+        let batch = builder.seal(ClusterId(1), Epoch(epoch), self.last_index, Chain::default(), flags, 7, ticks);
         self.order.0.send(ApplyIn::Committed(vec![batch]));
     }
 
@@ -113,9 +105,8 @@ impl Harness {
         let payload = 10_000i32.to_be_bytes();
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
-        let outcome = scratch_machine
-            .apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects)
-            .unwrap();
+        let outcome =
+            scratch_machine.apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects).unwrap();
         assert_eq!(outcome, ApplyResult::Done);
         self.commit(ticks, &[(kind::OPEN_SESSION, 0, payload.to_vec())]);
         u64::from_be_bytes(effects.reply[12..20].try_into().unwrap())
@@ -129,8 +120,7 @@ impl Harness {
         record.put_bool(false);
         for &after in after {
             let ids = AuthIdSet::default();
-            Query { session: 1, ids: ids.bytes(), opcode: op::GET_DATA, record: &record }
-                .write(&mut reads.queries);
+            Query { session: 1, ids: ids.bytes(), opcode: op::GET_DATA, record: &record }.write(&mut reads.queries);
             let end = reads.queries.len() as u32;
             reads.items.push(ReadItem {
                 tag: after,
@@ -296,8 +286,7 @@ fn touches_of_sessions_that_are_not_applied_yet_wait() {
 #[test]
 fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     let mut harness = Harness::new();
-    let deadlines =
-        |harness: &Harness| harness.apply.machine().tree().session_deadlines().collect::<Vec<_>>();
+    let deadlines = |harness: &Harness| harness.apply.machine().tree().session_deadlines().collect::<Vec<_>>();
     harness.order.0.send(ApplyIn::Leading(Some(Epoch(2))));
     harness.order.0.send(clock(100));
     let session = harness.open_session(seconds(1));
@@ -378,25 +367,13 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
         let mut harness = Harness::for_node(node);
         let ops = (0..600u64).map(|key| Op::Put(Put { key: key.to_be_bytes().to_vec(), ..Put::default() }));
         let commands = [
-            (
-                RealmId::Core,
-                core::OPEN_SESSION,
-                0,
-                core::OpenSession { window: 4, ttl_ms: 10_000 }.encode().to_vec(),
-            ),
+            (RealmId::Core, core::OPEN_SESSION, 0, core::OpenSession { window: 4, ttl_ms: 10_000 }.encode().to_vec()),
             (RealmId::Kv, WRITE, 1, Write { ops: ops.collect() }.encode()),
         ];
         for (realm, kind, session, payload) in commands {
             let (origin, sequence, request) = (origin(), harness.next_sequence, session);
-            let envelope = Envelope {
-                realm: realm as u8,
-                kind,
-                session,
-                request,
-                origin,
-                sequence,
-                ..Envelope::default()
-            };
+            let envelope =
+                Envelope { realm: realm as u8, kind, session, request, origin, sequence, ..Envelope::default() };
             let (mut bytes, mut builder) = (Vec::new(), BatchBuilder::default());
             envelope.write(&payload, &mut bytes);
             builder.push(&bytes, 1);
@@ -463,13 +440,7 @@ fn no_write_waits_for_a_long_listing() {
     Query { session: 1, ids: AuthIdSet::default().bytes(), opcode: op::GET_CHILDREN, record: &record }
         .write(&mut reads.queries);
     let end = reads.queries.len() as u32;
-    reads.items.push(ReadItem {
-        tag: 5,
-        realm: RealmId::Tree as u8,
-        end,
-        after_sequence: 0,
-        ..ReadItem::default()
-    });
+    reads.items.push(ReadItem { tag: 5, realm: RealmId::Tree as u8, end, after_sequence: 0, ..ReadItem::default() });
     let mut held = Vec::new();
     for index in 0..100 {
         harness.edge.0.send(Reads { edge_id: 0, items: reads.items.clone(), queries: reads.queries.clone() });
@@ -496,10 +467,7 @@ fn a_long_replay_ends_with_a_snapshot() {
         (0..2).for_each(|index| harness.put(index * 100..index * 100 + 100));
         assert!(harness.apply.snapshot_writer.is_none());
         harness.apply.turn(Nanos(1));
-        assert_eq!(
-            (harness.apply.applied(), harness.apply.snapshot_writer.is_some()),
-            (Index(2), expects_snapshot)
-        );
+        assert_eq!((harness.apply.applied(), harness.apply.snapshot_writer.is_some()), (Index(2), expects_snapshot));
     }
 }
 
@@ -531,9 +499,7 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
         let items = vec![ReadItem { realm: RealmId::Kv as u8, end: 1, ..ReadItem::default() }];
         harness.edge.0.send(Reads { edge_id: 0, items, queries: vec![quorate_realms::kv::ops::READ_VIEW] });
         harness.apply.turn(Nanos(0));
-        let Some(EdgeOut::ReadResponses(mut responses)) = harness.edge.1.try_recv() else {
-            panic!("no answer")
-        };
+        let Some(EdgeOut::ReadResponses(mut responses)) = harness.edge.1.try_recv() else { panic!("no answer") };
         responses.kv_views.remove(0).1
     });
     harness.apply.checkpoint_config.limits.memory_budget = 1 << 20;

@@ -71,9 +71,7 @@ impl Apply {
     fn on_send_error(&mut self, root: &Root, error: &CorruptionError) {
         tracing::error!(index = %root.index, "this checkpoint cannot be read for a peer: {error}");
         if let CorruptionError::Checksum { offset } = error {
-            root.extent(offset / root.extent_bytes)
-                .into_iter()
-                .for_each(|extent| self.checkpointer.on_damaged(extent));
+            root.extent(offset / root.extent_bytes).into_iter().for_each(|extent| self.checkpointer.on_damaged(extent));
         }
         self.notify_order(ApplyOut::CheckpointUnreadable { index: root.index });
     }
@@ -92,9 +90,7 @@ impl Apply {
 
     pub(super) fn on_transfer_bytes(&mut self, request_id: u64, bytes: &[u8]) {
         self.for_each_sender(|_, sender| sender.on_read(request_id, bytes));
-        if let Some(Err(error)) =
-            self.transfers.receiver.as_mut().map(|receiver| receiver.on_read(request_id, bytes))
-        {
+        if let Some(Err(error)) = self.transfers.receiver.as_mut().map(|receiver| receiver.on_read(request_id, bytes)) {
             self.on_receive_error(&error);
         }
     }
@@ -134,10 +130,8 @@ impl Apply {
             parent.as_ref().map_or(Index(0), |local| local.index),
             CheckpointIndex::new(self.checkpoint_config.extent_bytes),
         );
-        let checkpoint_index =
-            if parent.is_some() { &self.checkpointer.checkpoint_index } else { &empty_index };
-        self.transfers.receiver =
-            Some(CheckpointReceiver::new(self.now, base, checkpoint_index, parent.clone()));
+        let checkpoint_index = if parent.is_some() { &self.checkpointer.checkpoint_index } else { &empty_index };
+        self.transfers.receiver = Some(CheckpointReceiver::new(self.now, base, checkpoint_index, parent.clone()));
         tracing::info!(index = %base.index, %since, "receiving the changes of the state from a peer");
         let index = base.index;
         self.report_receive_event(ReceiveEvent::Store(StoreIn::CheckpointBegin {
@@ -161,15 +155,9 @@ impl Apply {
             }
             while let Some((part, bytes)) = sender.next_part() {
                 apply.checkpoint_config.volume.checkpoints.given_bytes.add(bytes.len() as u64);
-                apply.notify_order(ApplyOut::DeltaPart {
-                    to: sender.to,
-                    index: sender.root().index,
-                    part,
-                    bytes,
-                });
+                apply.notify_order(ApplyOut::DeltaPart { to: sender.to, index: sender.root().index, part, bytes });
             }
-            deadline =
-                deadline.min(if sender.has_work() { now } else { sender.last_request_at.plus(IDLE_TIMEOUT) });
+            deadline = deadline.min(if sender.has_work() { now } else { sender.last_request_at.plus(IDLE_TIMEOUT) });
             Ok(())
         });
         if let Some(base) = self.transfers.pending_base.take_if(|_| self.loader.is_none()) {
@@ -180,8 +168,7 @@ impl Apply {
 
     fn poll_receiver(&mut self) -> Nanos {
         for _ in 0..RECEIVE_STEPS_PER_TURN {
-            let Some(receiver) = self.transfers.receiver.as_mut().filter(|receiver| receiver.has_work())
-            else {
+            let Some(receiver) = self.transfers.receiver.as_mut().filter(|receiver| receiver.has_work()) else {
                 break;
             };
             match receiver.step() {
@@ -199,11 +186,8 @@ impl Apply {
             return if receiver.has_work() { self.now } else { Nanos::MAX };
         }
         let is_checkpoint_due = self.checkpointer.next_start_time(self.applied) < Nanos::MAX;
-        let deadline = receiver.last_part_at.plus(if is_checkpoint_due {
-            IDLE_TIMEOUT_CHECKPOINT_DUE
-        } else {
-            IDLE_TIMEOUT
-        });
+        let deadline =
+            receiver.last_part_at.plus(if is_checkpoint_due { IDLE_TIMEOUT_CHECKPOINT_DUE } else { IDLE_TIMEOUT });
         if self.now < deadline {
             return deadline;
         }

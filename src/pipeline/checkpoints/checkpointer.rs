@@ -107,16 +107,11 @@ impl Checkpointer {
     }
 
     /// Resets the checkpointer after the state has been replaced. Returns the index of the abandoned checkpoint, if any.
-    pub fn on_loaded(
-        &mut self,
-        now: Nanos,
-        checkpoint: Option<(CheckpointIndex, Arc<Root>)>,
-    ) -> Option<Index> {
+    pub fn on_loaded(&mut self, now: Nanos, checkpoint: Option<(CheckpointIndex, Arc<Root>)>) -> Option<Index> {
         let (checkpoint_index, root) = checkpoint.unzip();
         (self.checkpoint_index, self.root) =
             (checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes)), root);
-        (self.newest_started_at, self.log_bytes, self.log_bytes_at_sample, self.log_bytes_at_merge) =
-            (now, 0, 0, 0);
+        (self.newest_started_at, self.log_bytes, self.log_bytes_at_sample, self.log_bytes_at_merge) = (now, 0, 0, 0);
         let abandoned = self.active.take().map(|active| active.base.index);
         self.publish_metrics();
         abandoned
@@ -139,9 +134,8 @@ impl Checkpointer {
 
     /// Requests a checkpoint to replace the damaged extents, once all their leaves have been found.
     pub fn on_repair_progress(&mut self) {
-        self.is_requested |= !self.checkpoint_index.is_searching()
-            && self.active.is_none()
-            && self.checkpoint_index.damaged_count() > 0;
+        self.is_requested |=
+            !self.checkpoint_index.is_searching() && self.active.is_none() && self.checkpoint_index.damaged_count() > 0;
         self.wake();
         self.publish_metrics();
     }
@@ -164,11 +158,9 @@ impl Checkpointer {
     /// their limit. A failed checkpoint never stalls writes, because deletions must proceed when the disk is full.
     pub fn should_stall_writes(&self) -> bool {
         let (limit, counters) = (self.config.limits.dirty_bytes_max, self.counters());
-        let (total_bytes, written_bytes) =
-            (counters.running_bytes.read().max(1), counters.running_done_bytes.read());
-        let headroom = || {
-            (u128::from(limit) * u128::from(written_bytes.min(total_bytes)) / u128::from(total_bytes)) as u64
-        };
+        let (total_bytes, written_bytes) = (counters.running_bytes.read().max(1), counters.running_done_bytes.read());
+        let headroom =
+            || (u128::from(limit) * u128::from(written_bytes.min(total_bytes)) / u128::from(total_bytes)) as u64;
         self.has_memory_pressure()
             && match self.active {
                 Some(_) => self.dirty_bytes >= limit + headroom(),
@@ -194,8 +186,8 @@ impl Checkpointer {
     /// log.
     fn is_worthwhile(&mut self, now: Nanos, machine: &Machine) -> bool {
         let (dirty, (records, bytes)) = (self.update_dirty_stats(machine), machine.table_size());
-        let is_slow = dirty.leaves >= self.config.limits.dirty_leaves_max
-            || self.log_bytes >= self.config.limits.log_bytes;
+        let is_slow =
+            dirty.leaves >= self.config.limits.dirty_leaves_max || self.log_bytes >= self.config.limits.log_bytes;
         let baseline_bytes =
             now.since(self.newest_started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
         let is_cheap = bytes >= records * LARGE_RECORD_BYTES
@@ -217,8 +209,7 @@ impl Checkpointer {
     /// When a checkpoint at this index may begin, or `Nanos::MAX` if none is due.
     pub fn next_start_time(&self, index: Index) -> Nanos {
         let is_due = self.is_requested || self.is_frequent;
-        let is_idle =
-            self.active.is_none() && !self.checkpoint_index.is_merging() && index > self.newest_index;
+        let is_idle = self.active.is_none() && !self.checkpoint_index.is_merging() && index > self.newest_index;
         let is_urgent = self.has_memory_pressure() && !self.has_failed;
         if is_due && is_idle { if is_urgent { Nanos(0) } else { self.not_before } } else { Nanos::MAX }
     }
@@ -242,8 +233,7 @@ impl Checkpointer {
             in_flight: 0,
             phase,
         });
-        (self.is_requested, self.newest_started_at, self.log_bytes, self.log_bytes_at_sample) =
-            (false, now, 0, 0);
+        (self.is_requested, self.newest_started_at, self.log_bytes, self.log_bytes_at_sample) = (false, now, 0, 0);
         self.log_bytes_at_merge = 0;
         self.update_dirty_stats(machine);
     }
@@ -267,8 +257,7 @@ impl Checkpointer {
     /// pace, the checkpoint gets more CPU as the log grows. Otherwise each checkpoint would take longer than the previous one.
     pub fn steps_per_turn(&self, has_pending_commands: bool) -> u64 {
         let is_paced = self.active.as_ref().is_some_and(|active| active.is_planned);
-        let lag =
-            (self.log_bytes - self.log_bytes_at_merge) / (self.config.limits.log_allowance_bytes / 32).max(1);
+        let lag = (self.log_bytes - self.log_bytes_at_merge) / (self.config.limits.log_allowance_bytes / 32).max(1);
         if self.should_stall_writes() {
             STEPS_PER_TURN_MAX
         } else if is_paced {
@@ -342,9 +331,7 @@ impl Checkpointer {
             return self.abandon(now);
         };
         writer.commit(&mut self.checkpoint_index);
-        self.config
-            .leaf_reader(&root)
-            .inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));
+        self.config.leaf_reader(&root).inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));
         (self.root, self.log_bytes_at_merge, self.newest_index) =
             (Some(root.clone()), self.log_bytes, self.newest_index.max(base.index));
         self.has_failed = false;

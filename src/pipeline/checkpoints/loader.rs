@@ -6,9 +6,7 @@ use quorate_base::ports::{DiskFault, File};
 use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
 use quorate_realms::machine::Machine;
-use quorate_state::checkpoint::{
-    CheckpointIndex, CheckpointOpener, LeafMode, LeafReader, OpenedCheckpoint, ReadTask,
-};
+use quorate_state::checkpoint::{CheckpointIndex, CheckpointOpener, LeafMode, LeafReader, OpenedCheckpoint, ReadTask};
 use quorate_state::snapshot::LoadedPart;
 
 use super::RequestIds;
@@ -56,9 +54,7 @@ impl CheckpointLoader {
     }
 
     pub fn on_read(&mut self, request_id: u64, bytes: &[u8]) -> Result<(), String> {
-        self.reads
-            .on_read(&mut self.opener, request_id, bytes)
-            .map_err(|error| describe_error(self.base, &error))
+        self.reads.on_read(&mut self.opener, request_id, bytes).map_err(|error| describe_error(self.base, &error))
     }
 
     /// Runs one step of building the tables. Returns false if there was nothing to do.
@@ -97,11 +93,8 @@ pub fn load(
     let mut loader = CheckpointLoader::new(base, Arc::new(root.clone()), LeafMode::Load, None)?;
     loop {
         while let Some(request) = loader.opener.next_read() {
-            let mut try_read = || {
-                loader
-                    .opener
-                    .on_read(&request, &read_blocking(root, (request.offset, request.len), &mut read))
-            };
+            let mut try_read =
+                || loader.opener.on_read(&request, &read_blocking(root, (request.offset, request.len), &mut read));
             try_read().or_else(|_| try_read()).map_err(|error| describe_error(base, &error))?;
         }
         if !loader.step()? {

@@ -119,13 +119,8 @@ impl Pager {
                 None => (ReadKind::Initial, self.next_run()?),
             };
             // A leaf that has changed since it was requested may be in an extent that has been freed.
-            leaves
-                .extract_if(.., |leaf| !is_in_checkpoint(root, leaf))
-                .for_each(|leaf| self.complete(leaf.offset()));
-            match leaves
-                .windows(2)
-                .all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location))
-            {
+            leaves.extract_if(.., |leaf| !is_in_checkpoint(root, leaf)).for_each(|leaf| self.complete(leaf.offset()));
+            match leaves.windows(2).all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location)) {
                 true if !leaves.is_empty() => return Some(self.start_read(kind, leaves, root, request_ids)),
                 _ => self.retries.append(&mut leaves),
             }
@@ -144,9 +139,7 @@ impl Pager {
         };
         while let Some(leaf) = self.queue.front().copied().filter(|next| can_merge(&run, next)) {
             self.queue.pop_front();
-            if let Some(state) =
-                self.states.get_mut(&leaf.offset()).filter(|state| **state == LeafState::Queued)
-            {
+            if let Some(state) = self.states.get_mut(&leaf.offset()).filter(|state| **state == LeafState::Queued) {
                 *state = LeafState::Reading;
                 run.push(leaf);
             }

@@ -48,12 +48,7 @@ impl ReadScheduler {
     }
 
     /// Passes a completed read to `task`. Ignores reads that this scheduler did not issue.
-    pub fn on_read(
-        &mut self,
-        task: &mut impl ReadTask,
-        request_id: u64,
-        bytes: &[u8],
-    ) -> Result<(), CorruptionError> {
+    pub fn on_read(&mut self, task: &mut impl ReadTask, request_id: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
         let Some((read, is_retry)) = self.pending.remove(&request_id) else { return Ok(()) };
         self.in_flight_bytes -= read.len;
         match task.on_read(&read, bytes) {
@@ -93,8 +88,7 @@ struct BlockingLeafReader {
 impl CheckpointConfig {
     /// Returns `None` if this node has no page reader, and therefore cannot evict leaves.
     pub fn leaf_reader(&self, root: &Arc<Root>) -> Option<Arc<dyn LeafReader>> {
-        let root =
-            if planted::is(Bug::PictureHoldsNothing) { Arc::new(Root::clone(root)) } else { root.clone() };
+        let root = if planted::is(Bug::PictureHoldsNothing) { Arc::new(Root::clone(root)) } else { root.clone() };
         Some(Arc::new(BlockingLeafReader {
             root,
             reader: self.reader.clone()?,

@@ -51,10 +51,7 @@ impl LeafRepairer {
 
     /// The offsets of the leaves that were found to be corrupt before `time`.
     pub fn corrupt_before(&self, time: Nanos) -> impl Iterator<Item = u64> {
-        self.corrupt
-            .values()
-            .filter(move |corrupt| corrupt.found_at < time)
-            .map(|corrupt| corrupt.leaf.offset())
+        self.corrupt.values().filter(move |corrupt| corrupt.found_at < time).map(|corrupt| corrupt.leaf.offset())
     }
 
     /// Rechecks the suspects in the next turn, for example because a leaf has been loaded.
@@ -82,16 +79,11 @@ impl LeafRepairer {
             if !self.suspects.iter().any(|suspect| suspect.leaf_request() == leaf) {
                 checkpoint_index.on_damaged_leaf(leaf.leaf_ref.location);
             }
-            self.corrupt.entry(leaf.offset()).or_insert(CorruptLeaf {
-                leaf,
-                found_at: now,
-                requested_at: None,
-            });
+            self.corrupt.entry(leaf.offset()).or_insert(CorruptLeaf { leaf, found_at: now, requested_at: None });
             self.next_check_at = now;
         }
-        let is_searching = checkpoint_index.is_searching()
-            && checkpoint_index.has_index()
-            && self.suspects.len() < SUSPECTS_MAX;
+        let is_searching =
+            checkpoint_index.is_searching() && checkpoint_index.has_index() && self.suspects.len() < SUSPECTS_MAX;
         if is_searching {
             let count_before = self.suspects.len();
             checkpoint_index.search(&mut self.suspects);
@@ -111,20 +103,14 @@ impl LeafRepairer {
             let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
                 !pager.is_corrupt(*offset) || !checkpoint_index.is_searching() && !is_suspect(offset)
             };
-            let resolved: Vec<u64> =
-                self.corrupt.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
+            let resolved: Vec<u64> = self.corrupt.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
             resolved.into_iter().for_each(|offset| pager.complete(offset));
             self.request_from_peers(now, pager, &mut send_request);
         }
         if is_searching { now } else { self.next_check_at }
     }
 
-    fn request_from_peers(
-        &mut self,
-        now: Nanos,
-        pager: &mut Pager,
-        send_request: &mut impl FnMut(u64, Vec<u8>),
-    ) {
+    fn request_from_peers(&mut self, now: Nanos, pager: &mut Pager, send_request: &mut impl FnMut(u64, Vec<u8>)) {
         let mut request_count = 0;
         for suspect in &self.suspects {
             let offset = suspect.leaf_request().offset();
@@ -136,8 +122,7 @@ impl LeafRepairer {
                 && (request_count < REQUESTS_PER_TURN || pager.has_waiter_for(offset))
             {
                 if corrupt.requested_at.replace(now).is_none() {
-                    let key =
-                        suspect.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
+                    let key = suspect.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
                     tracing::error!(
                         key,
                         "the leaf that begins with this key is damaged; asking the peers for it. Check the disk"

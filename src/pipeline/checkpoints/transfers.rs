@@ -87,15 +87,7 @@ impl CheckpointReceiver {
         root: Option<Arc<Root>>,
     ) -> CheckpointReceiver {
         let (delta, reads) = (DeltaReceiver::new(checkpoint_index), root.map(ReadScheduler::new));
-        CheckpointReceiver {
-            base,
-            delta,
-            reads,
-            in_flight: 0,
-            pending_root: None,
-            is_done: false,
-            last_part_at: now,
-        }
+        CheckpointReceiver { base, delta, reads, in_flight: 0, pending_root: None, is_done: false, last_part_at: now }
     }
 
     pub fn push(&mut self, now: Nanos, part: Vec<u8>) {

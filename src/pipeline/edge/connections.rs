@@ -125,11 +125,7 @@ const CONNECTIONS_PER_TURN: usize = 1000;
 const SHORT_SEND_BYTES: usize = 16 << 10;
 
 impl Connections {
-    pub(super) fn new(
-        origin: Origin,
-        request_limits: RequestLimits,
-        limits: ConnectionLimits,
-    ) -> Connections {
+    pub(super) fn new(origin: Origin, request_limits: RequestLimits, limits: ConnectionLimits) -> Connections {
         let counters = Counters::default();
         counters.connections_max.set(limits.connections_max as u64);
         counters.writes_pending_max.set(request_limits.writes as u64);
@@ -166,9 +162,8 @@ impl Connections {
     pub(super) fn begin_turn(&mut self, now: Nanos) {
         self.now = now;
         self.turn_work_limit = self.work + work::TURN_BUDGET;
-        self.log_throttle.flush(now, |text, suppressed| {
-            tracing::warn!("{suppressed} similar events in the last minute: {text}")
-        });
+        self.log_throttle
+            .flush(now, |text, suppressed| tracing::warn!("{suppressed} similar events in the last minute: {text}"));
     }
 
     /// Charges one call and `bytes` to this turn's work budget. Returns false if the budget was already spent.
@@ -293,8 +288,7 @@ impl Connections {
         connection.request_count =
             connection.request_count.saturating_add((self.pending.issued_count - issued_before) as u32);
         self.unsent_bytes += connection.link.unsent_bytes() - unsent_before;
-        let work =
-            connection.link.unsent_bytes() - unsent_before + std::mem::take(&mut self.pending.work_spent);
+        let work = connection.link.unsent_bytes() - unsent_before + std::mem::take(&mut self.pending.work_spent);
         self.work += work::CALL_COST + work;
         if work >= self.largest_call.1 || self.largest_call.0 != self.now {
             self.largest_call = (self.now, work, conn);
@@ -327,9 +321,7 @@ impl Connections {
         self.memory.usage.responses -= std::mem::take(&mut connection.sending_capacity);
         self.sends_in_flight -= 1;
         self.send_blocked_count -= usize::from(std::mem::take(&mut connection.is_blocked_on_send));
-        if !connection.is_dirty
-            && (connection.link.close_reason.is_some() || connection.link.unsent_bytes() > 0)
-        {
+        if !connection.is_dirty && (connection.link.close_reason.is_some() || connection.link.unsent_bytes() > 0) {
             connection.is_dirty = true;
             self.dirty.push(conn);
         }
@@ -380,8 +372,7 @@ impl Connections {
         {
             (connection.sending_bytes, connection.send_started_at) = (buffer.len(), self.now);
             // TLS holds an encrypted copy.
-            connection.sending_capacity =
-                buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
+            connection.sending_capacity = buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
             self.sends_in_flight += 1;
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
@@ -419,10 +410,7 @@ impl Connections {
         let is_waiting = connection.link.unsent_bytes() > 0
             || connection.link.close_reason.is_some()
             || connection.input_block == InputBlock::Output;
-        if connection.sending_bytes > 0
-            && is_waiting
-            && !std::mem::replace(&mut connection.is_blocked_on_send, true)
-        {
+        if connection.sending_bytes > 0 && is_waiting && !std::mem::replace(&mut connection.is_blocked_on_send, true) {
             self.send_blocked_count += 1;
         }
     }
@@ -480,8 +468,7 @@ impl Connections {
             self.sweep_cursor = (end < self.slots.len()).then_some(end);
             if self.sweep_cursor.is_none() {
                 let idle = self.sends_in_flight == 0;
-                self.sweep_at =
-                    if idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
+                self.sweep_at = if idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
             }
         }
         self.notify_cursor.is_some() || self.sweep_cursor.is_some()
@@ -489,9 +476,7 @@ impl Connections {
 
     fn check_stall(&mut self, slot: usize) {
         let Some(connection) = &mut self.slots[slot] else { return };
-        if connection.sending_bytes > 0
-            && self.now.since(connection.send_started_at) >= self.limits.stall_timeout
-        {
+        if connection.sending_bytes > 0 && self.now.since(connection.send_started_at) >= self.limits.stall_timeout {
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
             self.counters.cut_stalled.add(1);
             self.unsent_bytes -= connection.link.unsent_bytes();

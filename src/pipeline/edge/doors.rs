@@ -28,8 +28,7 @@ impl Connections {
 
 impl<S: DowncastSession> SessionAccess<S> for Connections {
     fn with_session(&mut self, conn: ConnId, f: impl FnOnce(&mut S, &mut Cx<'_>)) -> bool {
-        let found = self
-            .with_session(conn, |session, cx| S::downcast(session).map(|session| f(session, cx)).is_some());
+        let found = self.with_session(conn, |session, cx| S::downcast(session).map(|session| f(session, cx)).is_some());
         found.unwrap_or(false)
     }
 

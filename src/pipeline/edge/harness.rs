@@ -226,9 +226,7 @@ pub fn execute_reads(machine: &Machine, reads: &Reads) -> ReadResponses {
             Ok(()) if let Some(view) = machine.kv_view(item.realm, query) => {
                 responses.kv_views.push((item.tag, view));
             }
-            Ok(()) if item.realm == RealmId::Catalog as u8 => {
-                responses.catalog = Some(machine.catalog_view(query))
-            }
+            Ok(()) if item.realm == RealmId::Catalog as u8 => responses.catalog = Some(machine.catalog_view(query)),
             Ok(()) => machine.read(item.realm, query, &mut responses.bytes),
             Err(error) => reply::write_status(&mut responses.bytes, error, machine.kv().revision()),
         }

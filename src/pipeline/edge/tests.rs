@@ -39,10 +39,7 @@ impl Fixture {
     fn new(request_limits: RequestLimits, limits: ConnectionLimits) -> Fixture {
         let origin = Origin::new(NodeId(1), 2, BootCount(7));
         let doors = Doors { native: Some(native::Native::default()), ..Doors::default() };
-        Fixture {
-            harness: EdgeHarness::new(origin, request_limits, limits, doors, 4),
-            received: BTreeMap::new(),
-        }
+        Fixture { harness: EdgeHarness::new(origin, request_limits, limits, doors, 4), received: BTreeMap::new() }
     }
 
     fn connect(&mut self, slot: u32) {
@@ -81,8 +78,7 @@ impl Fixture {
     /// Returns (connections, pending writes, pending write bytes, pending reads, connections waiting for a permit).
     fn gauges(&self) -> (u64, u64, u64, u64, u64) {
         let counters = self.edge.counters();
-        let [writes, bytes, reads] =
-            [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];
+        let [writes, bytes, reads] = [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];
         (counters.connections.read(), writes.read(), bytes.read(), reads.read(), counters.parked_now.read())
     }
 
@@ -156,10 +152,7 @@ fn writes_and_replies_are_batched_per_turn() {
     fixture.turn();
     assert_eq!(fixture.net.sends, 2, "one per connection");
     let reply = ResponseKind::Reply as u8;
-    assert_eq!(
-        fixture.frames(0),
-        [(reply, 10, b"a".to_vec()), (reply, 11, b"bb".to_vec()), (reply, 12, vec![])]
-    );
+    assert_eq!(fixture.frames(0), [(reply, 10, b"a".to_vec()), (reply, 11, b"bb".to_vec()), (reply, 12, vec![])]);
     assert_eq!(fixture.frames(1), [(reply, 99, b"d".to_vec())]);
 }
 
@@ -175,8 +168,7 @@ fn frames_split_at_any_byte_are_reassembled() {
         stream.chunks(chunk_size).for_each(|chunk| fixture.receive(0, chunk));
         fixture.turn();
         let actual = payloads(&fixture.take_proposals().unwrap());
-        let expected: Vec<Vec<u8>> =
-            (0..20u64).map(|n| put(&vec![n as u8; (n * 37 % 90) as usize])).collect();
+        let expected: Vec<Vec<u8>> = (0..20u64).map(|n| put(&vec![n as u8; (n * 37 % 90) as usize])).collect();
         assert_eq!(actual, expected, "in pieces of {chunk_size}");
     }
 }
@@ -235,8 +227,7 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
     fixture.send_outcomes(&[(3, b"c")]);
     fixture.send_outcomes(&[(1, b"late"), (3, b"late"), (4, b"d")]);
     fixture.turn();
-    let kinds: Vec<(u8, u64)> =
-        fixture.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
+    let kinds: Vec<(u8, u64)> = fixture.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
     let (reply, error) = (ResponseKind::Reply as u8, ResponseKind::Error as u8);
     assert_eq!(kinds, [(error, 0), (error, 1), (reply, 2), (reply, 3)]);
     assert_eq!(fixture.edge.counters().writes_unknown.read(), 2);
@@ -381,10 +372,8 @@ fn full_channel_applies_backpressure() {
 
 #[test]
 fn connections_above_the_limit_are_rejected() {
-    let mut fixture = Fixture::new(
-        RequestLimits::default(),
-        ConnectionLimits { connections_max: 2, ..ConnectionLimits::default() },
-    );
+    let mut fixture =
+        Fixture::new(RequestLimits::default(), ConnectionLimits { connections_max: 2, ..ConnectionLimits::default() });
     (0..3).for_each(|slot| fixture.connect(slot));
     assert_eq!((fixture.net.closed.clone(), fixture.edge.counters().refused.read()), (vec![2], 1));
 }
@@ -442,10 +431,7 @@ fn operators_see_the_most_expensive_clients() {
         }
     };
     let (turns, list) = list_connections(&mut fixture);
-    assert!(
-        turns > 2 && list.count_by_door["native"] == 2_500 && list.rows.len() < 2_500,
-        "{turns} {list:?}"
-    );
+    assert!(turns > 2 && list.count_by_door["native"] == 2_500 && list.rows.len() < 2_500, "{turns} {list:?}");
     let top_rows: Vec<_> = list.rows[..3].iter().map(|row| (row.conn, row.request_rate, row.door)).collect();
     assert_eq!(top_rows[..2], [(at(1_700), 3, "native"), (at(2_400), 1, "native")]);
     assert_eq!(
@@ -455,8 +441,7 @@ fn operators_see_the_most_expensive_clients() {
     );
 
     admin_handle.send(EdgeCommand::Disconnect(at(1_700)));
-    let revoke =
-        WriteHeader { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
+    let revoke = WriteHeader { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
     admin_handle.send(EdgeCommand::Write(revoke, b"payload".to_vec()));
     while fixture.order.try_recv().is_some() {}
     fixture.turn();
@@ -529,9 +514,7 @@ fn edge_exceeds_its_memory_share_only_until_another_needs_it() {
     let (mut fixture, account) = low_memory_fixture(2);
     fixture.connect_client(0);
     send_partial_request(&mut fixture, 0, 10_000);
-    assert!(
-        fixture.turn().deadline < fixture.now.plus(Nanos::from_millis(50)) && fixture.net.closed.is_empty()
-    );
+    assert!(fixture.turn().deadline < fixture.now.plus(Nanos::from_millis(50)) && fixture.net.closed.is_empty());
     account.publish(1, quorate_doors::Usage { watches: 3_000, ..Default::default() }, 0, 0);
     fixture.turn();
     assert_eq!(fixture.net.closed, [0]);
@@ -547,8 +530,7 @@ fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
     fixture.harness.close(0, quorate_base::ports::CloseReason::Closed);
     fixture.turn();
     let (reads, abandoned) = (fixture.apply.try_recv().unwrap(), fixture.edge.abandoned_reads());
-    let abandoned_flags =
-        || reads.items.iter().map(|item| abandoned.contains(item.tag as u32)).collect::<Vec<_>>();
+    let abandoned_flags = || reads.items.iter().map(|item| abandoned.contains(item.tag as u32)).collect::<Vec<_>>();
     assert_eq!(abandoned_flags(), [[true; 20], [false; 20]].concat());
     fixture.harness.serve_reads(&quorate_realms::Machine::new(), &reads);
     fixture.turn();

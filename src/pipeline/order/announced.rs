@@ -33,11 +33,7 @@ pub struct AnnouncedState {
 impl AnnouncedState {
     /// `commit` is the commit index recovered from disk.
     pub fn new(commit: Index) -> AnnouncedState {
-        AnnouncedState {
-            commit: (commit, Nanos(0)),
-            local_reads_enabled: commit.0 > 0,
-            ..AnnouncedState::default()
-        }
+        AnnouncedState { commit: (commit, Nanos(0)), local_reads_enabled: commit.0 > 0, ..AnnouncedState::default() }
     }
 
     pub fn cluster_view(&self) -> &ClusterView {

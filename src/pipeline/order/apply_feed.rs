@@ -89,24 +89,15 @@ impl ApplyFeed {
     /// Reads up to `limit` bytes ahead of apply, with several reads in flight to keep the disk busy. Batches that did not arrive
     /// because of damage or a truncation are requested again once no read is in flight.
     fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<StoreIn>) {
-        self.last_requested = if self.fetches_in_flight == 0 {
-            self.last_sent
-        } else {
-            self.last_requested.max(self.last_sent)
-        };
+        self.last_requested =
+            if self.fetches_in_flight == 0 { self.last_sent } else { self.last_requested.max(self.last_sent) };
         let padded_len =
             |index| log.header(index).map_or(PAGE, |header| (header.length as usize).next_multiple_of(PAGE));
-        let is_missing = |index| {
-            index > log.base().index
-                && log.batch(index).is_none()
-                && !log.is_unknown(index)
-                && index <= commit
-        };
+        let is_missing =
+            |index| index > log.base().index && log.batch(index).is_none() && !log.is_unknown(index) && index <= commit;
         let fetch_bytes = limit / (2 * FETCHES_MAX);
         let mut read_ahead_bytes = log.bytes_between(self.applied, self.last_requested);
-        while self.fetches_in_flight < FETCHES_MAX
-            && read_ahead_bytes < limit
-            && is_missing(self.last_requested.next())
+        while self.fetches_in_flight < FETCHES_MAX && read_ahead_bytes < limit && is_missing(self.last_requested.next())
         {
             let (from, mut bytes) = (self.last_requested.next(), 0);
             while is_missing(self.last_requested.next())
@@ -126,13 +117,10 @@ impl ApplyFeed {
 impl Order {
     pub(super) fn send_committed_batches(&mut self, now: Nanos) {
         let (feed, log) = (&mut self.apply_feed, self.replica.log());
-        let commit =
-            if planted::is(Bug::ApplyUncommitted) { log.last_index() } else { self.replica.commit() };
+        let commit = if planted::is(Bug::ApplyUncommitted) { log.last_index() } else { self.replica.commit() };
         feed.at_limit = false;
         while feed.last_sent < commit && !feed.loading && self.channels.apply.0.free_slots() > 8 {
-            if log.bytes_between(feed.applied, feed.last_sent)
-                >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes
-            {
+            if log.bytes_between(feed.applied, feed.last_sent) >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes {
                 feed.at_limit = true;
                 break;
             }

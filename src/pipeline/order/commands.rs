@@ -51,8 +51,7 @@ impl Order {
             self.timings.on_proposed(now, index, queue_time);
         }
         // Another snapshot of the same state would not free any space.
-        let needs_space =
-            self.disk_space.is_log_full() && self.snapshots.file(self.replica.last_index()).is_none();
+        let needs_space = self.disk_space.is_log_full() && self.snapshots.file(self.replica.last_index()).is_none();
         let needs_snapshot = !self.uses_checkpoints() && self.snapshots.is_due(&self.limits)
             || needs_space
             || self.disk_space.is_exhausted()
@@ -71,8 +70,7 @@ impl Order {
             }
             // If no disk has space for the snapshot either, no other batch can enter the log. This batch therefore also carries
             // rejections, and deletions that shrink the next snapshot.
-            let includes_commands =
-                self.disk_space.is_log_full() && self.rejects_writes() && !self.queue.is_empty();
+            let includes_commands = self.disk_space.is_log_full() && self.rejects_writes() && !self.queue.is_empty();
             let body = if includes_commands {
                 self.queue.replace_with_rejections(self.level.current());
                 self.next_body(FULL_LOG_BATCH_BYTES)

@@ -28,11 +28,9 @@ impl Digests {
         }
         let local_digest = reports.iter().find(|&&(id, _)| id == node_id).map(|&(_, digest)| digest);
         let digests = reports.iter().map(|&(_, digest)| digest);
-        let differing: Vec<u128> = digests
-            .filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest))
-            .collect();
-        let is_outlier =
-            reports.len() - differing.len() == 1 && differing.windows(2).all(|pair| pair[0] == pair[1]);
+        let differing: Vec<u128> =
+            digests.filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest)).collect();
+        let is_outlier = reports.len() - differing.len() == 1 && differing.windows(2).all(|pair| pair[0] == pair[1]);
         while self.0.len() > RETAINED_INDEXES {
             self.0.pop_first();
         }

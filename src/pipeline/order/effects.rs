@@ -56,17 +56,12 @@ impl Order {
         effects.extend(self.replica.poll_effects());
         for effect in effects.drain(..) {
             match effect {
-                Effect::Send {
-                    to,
-                    msg: Msg::SnapshotOffer { epoch, is_leader, base, config, config_index, .. },
-                } => {
+                Effect::Send { to, msg: Msg::SnapshotOffer { epoch, is_leader, base, config, config_index, .. } } => {
                     // Without a file there is nothing to offer yet; the follower is probed again.
                     if let Some((length, root)) = self.snapshots.file(base.index) {
                         let length = if root.is_some() { DELTA_LENGTH } else { length };
-                        self.outbox.push((
-                            to,
-                            Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index },
-                        ));
+                        self.outbox
+                            .push((to, Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }));
                     }
                 }
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
@@ -93,12 +88,7 @@ impl Order {
                     self.end_receiving(base.index);
                     self.snapshots.add(base.index, length, root.clone());
                     self.apply_feed.set_loading(true);
-                    self.channels.apply.0.send_or_queue(ApplyIn::Load {
-                        base,
-                        length,
-                        root,
-                        is_local: false,
-                    });
+                    self.channels.apply.0.send_or_queue(ApplyIn::Load { base, length, root, is_local: false });
                 }
                 Effect::Rebased { base, obsolete } => {
                     self.snapshots.on_rebased(base, obsolete);
@@ -115,9 +105,7 @@ impl Order {
                     self.snapshots.remove(index);
                     self.channels.store.0.send_or_queue(StoreIn::SnapshotDiscard { index });
                 }
-                Effect::LookUpKeys { members } => {
-                    self.channels.peer.0.send_or_queue(PeerIn::LookUpKeys(members))
-                }
+                Effect::LookUpKeys { members } => self.channels.peer.0.send_or_queue(PeerIn::LookUpKeys(members)),
                 Effect::Disconnect(id) => self.channels.peer.0.send_or_queue(PeerIn::Disconnect(id)),
                 Effect::Log(message) => tracing::warn!(node = %self.replica.node_id(), "{message}"),
                 Effect::Alarm(reason) => tracing::error!(node = %self.replica.node_id(), "{reason}"),
@@ -145,10 +133,7 @@ impl Order {
         self.next_check_at = now;
         self.timings.on_leader_change();
         self.channels.apply.0.send_or_queue(ApplyIn::Leading(Some(epoch)));
-        self.channels
-            .apply
-            .0
-            .send_or_queue(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
+        self.channels.apply.0.send_or_queue(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
         self.resubmit();
     }
 
@@ -176,8 +161,7 @@ impl Order {
 
     pub(super) fn maintain(&mut self, now: Nanos) {
         self.persist_commit_index(now);
-        let serving =
-            self.replica.is_serving(now) || (planted::is(Bug::ServeCutOff) && self.announced.is_serving());
+        let serving = self.replica.is_serving(now) || (planted::is(Bug::ServeCutOff) && self.announced.is_serving());
         if self.announced.update_serving(serving) {
             self.notify_edges(|| EdgeOut::Serving(serving));
         }
@@ -185,8 +169,7 @@ impl Order {
             self.notify_edges(|| EdgeOut::ClusterView(cluster_view.clone()));
             self.channels.apply.0.send_or_queue(ApplyIn::ClusterView(cluster_view));
         }
-        self.disk_space
-            .set_single_node(self.uses_checkpoints() && self.replica.config().members().len() == 1);
+        self.disk_space.set_single_node(self.uses_checkpoints() && self.replica.config().members().len() == 1);
         self.replica.set_capacity(self.disk_space.capacity());
         if now >= self.next_check_at {
             self.next_check_at = now.plus(Nanos::from_millis(10));

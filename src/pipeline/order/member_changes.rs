@@ -70,8 +70,7 @@ impl Order {
         for mut request in mem::take(&mut self.change_requests) {
             let verdict = self.advance_change(now, wall_ms, &mut request.state);
             let is_transient = matches!(verdict, Some(Verdict::LearnerNotReady | Verdict::Busy));
-            let verdict =
-                verdict.filter(|_| !is_transient || now.since(request.received_at) >= TRANSIENT_RETRY_PERIOD);
+            let verdict = verdict.filter(|_| !is_transient || now.since(request.received_at) >= TRANSIENT_RETRY_PERIOD);
             match verdict.or((now >= request.deadline).then_some(Verdict::Unknown)) {
                 Some(verdict) => self.respond_to_change(request.requester, verdict),
                 None => self.change_requests.push(request),
@@ -81,9 +80,9 @@ impl Order {
 
     fn respond_to_change(&mut self, requester: Requester, verdict: Verdict) {
         match requester {
-            Requester::Client { edge_id, tag } => self.channels.edges[usize::from(edge_id)]
-                .tx
-                .send_or_queue(EdgeOut::MemberChangeResult { tag, verdict }),
+            Requester::Client { edge_id, tag } => {
+                self.channels.edges[usize::from(edge_id)].tx.send_or_queue(EdgeOut::MemberChangeResult { tag, verdict })
+            }
             Requester::Node { node, id } => self.outbox.push((node, Msg::MemberChangeResult { id, verdict })),
         }
     }
@@ -92,12 +91,10 @@ impl Order {
     fn advance_change(&mut self, now: Nanos, wall_ms: u64, state: &mut ChangeState) -> Option<Verdict> {
         match state {
             ChangeState::New(change) => match self.replica.leader() {
-                Some(leader) if leader == self.replica.node_id() => {
-                    match self.begin_change(now, wall_ms, change) {
-                        Ok(next) => *state = next,
-                        Err(verdict) => return verdict,
-                    }
-                }
+                Some(leader) if leader == self.replica.node_id() => match self.begin_change(now, wall_ms, change) {
+                    Ok(next) => *state = next,
+                    Err(verdict) => return verdict,
+                },
                 Some(leader) if self.announced.is_member() => {
                     let (id, change) = (self.reads.allocate_id(), change.clone());
                     // A member's absence proves its removal only if a committed configuration had it before.
@@ -159,19 +156,16 @@ impl Order {
         }
         let config = self.replica.config();
         let member = change.node().and_then(|node| config.member(node));
-        let is_address_taken = |address: &str| {
-            config.members().iter().any(|m| m.address == address && Some(m.id) != change.node())
-        };
+        let is_address_taken =
+            |address: &str| config.members().iter().any(|m| m.address == address && Some(m.id) != change.node());
         let steps = match (change.clone(), member) {
             (MemberChange::Reconfigure { from, .. }, _) if from != member_infos(self.replica.config()) => {
                 return Err(Some(Verdict::Outdated));
             }
-            (MemberChange::Reconfigure { to, .. }, _) => {
-                match plan_steps(config, &to, self.replica.node_id()) {
-                    steps if steps.is_empty() => return Err(Some(Verdict::Done)),
-                    steps => steps,
-                }
-            }
+            (MemberChange::Reconfigure { to, .. }, _) => match plan_steps(config, &to, self.replica.node_id()) {
+                steps if steps.is_empty() => return Err(Some(Verdict::Done)),
+                steps => steps,
+            },
             (MemberChange::Add { .. }, Some(_)) => return Err(Some(Verdict::MemberExists)),
             (MemberChange::Add { address, .. }, None) if is_address_taken(&address) => {
                 return Err(Some(Verdict::AddressTaken));
@@ -186,10 +180,7 @@ impl Order {
                     return Err(Some(Verdict::TooManyLearners));
                 }
                 let learner = Step::AddLearner { id: node, incarnation: Incarnation::UNKNOWN, address };
-                [Some(learner), is_voter.then_some(Step::Promote { id: node })]
-                    .into_iter()
-                    .flatten()
-                    .collect()
+                [Some(learner), is_voter.then_some(Step::Promote { id: node })].into_iter().flatten().collect()
             }
             (_, None) => return Err(Some(Verdict::MemberNotFound)),
             (MemberChange::TransferLeadership { node }, _) if node == self.replica.node_id() => {
@@ -217,12 +208,8 @@ impl Order {
         match self.replica.begin_plan(now, wall_ms, steps) {
             Ok(plan_index) => Ok(ChangeState::Planned(plan_index)),
             Err(ProposeError::MemberNotReady) => Err(Some(Verdict::LearnerNotReady)),
-            Err(ProposeError::InvalidVoterChange | ProposeError::WouldLoseQuorum) => {
-                Err(Some(Verdict::NotStarted))
-            }
-            Err(ProposeError::TooManyMembers | ProposeError::TooManySteps) => {
-                Err(Some(Verdict::TooManySteps))
-            }
+            Err(ProposeError::InvalidVoterChange | ProposeError::WouldLoseQuorum) => Err(Some(Verdict::NotStarted)),
+            Err(ProposeError::TooManyMembers | ProposeError::TooManySteps) => Err(Some(Verdict::TooManySteps)),
             Err(ProposeError::ChangePending) if has_pending_plan => Err(Some(Verdict::Busy)),
             Err(_) => Err(None),
         }
@@ -238,13 +225,9 @@ fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Ve
         let is_voter = existing.is_some_and(|member| member.role == Role::Voter);
         let has_new_address = existing.is_none_or(|member| member.address != address);
         match existing {
-            Some(_) if has_new_address && id == node_id => {
-                additions.push(Step::UpdateAddress { id, address })
-            }
+            Some(_) if has_new_address && id == node_id => additions.push(Step::UpdateAddress { id, address }),
             // A new address may mean a new disk, so the member rejoins as a learner.
-            _ if has_new_address => {
-                additions.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address })
-            }
+            _ if has_new_address => additions.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address }),
             Some(&Member { incarnation, .. }) if is_voter && !should_vote => {
                 demotions.push(Step::AddLearner { id, incarnation, address });
             }
@@ -281,11 +264,9 @@ mod tests {
         let config = Membership::new(vec![voter(1, "a:1"), voter(2, "b:1"), voter(3, "c:1")]);
         let [node1, node2, node3, node4] = [1, 2, 3, 4].map(NodeId);
         let steps = |to: &[MemberInfo]| plan_steps(&config, to, node1);
-        let unchanged =
-            [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")];
+        let unchanged = [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")];
         assert_eq!(steps(&unchanged), []);
-        let learner =
-            |id, incarnation, address: &str| Step::AddLearner { id, incarnation, address: address.into() };
+        let learner = |id, incarnation, address: &str| Step::AddLearner { id, incarnation, address: address.into() };
         assert_eq!(
             steps(&[member_info(1, true, "a:1"), member_info(2, false, "b:1"), member_info(4, true, "d:1")]),
             [

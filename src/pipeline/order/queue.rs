@@ -51,9 +51,7 @@ impl UnappliedProposals {
     /// Drops the proposals of `edge_id` that are fully applied, given its last applied sequence `up_to`.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
-        while proposals
-            .front()
-            .is_some_and(|proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1)
+        while proposals.front().is_some_and(|proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1)
         {
             proposals.pop_front();
         }
@@ -133,12 +131,7 @@ impl ProposalQueue {
             if Command::encode(envelope, 0, &mut command, |out| out.extend_from_slice(payload)).is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
-            self.proposals.push_back(Proposal {
-                first_sequence,
-                count: 1,
-                commands: Arc::new(command),
-                ..proposal
-            });
+            self.proposals.push_back(Proposal { first_sequence, count: 1, commands: Arc::new(command), ..proposal });
         }
     }
 
@@ -249,8 +242,7 @@ mod tests {
     #[test]
     fn a_turn_too_large_for_one_batch_is_split() {
         let origin = Origin::new(NodeId(1), 2, BootCount(7));
-        let sizes: Vec<usize> =
-            (0..4000).map(|index| if index == 1000 { 900 << 10 } else { index % 1500 }).collect();
+        let sizes: Vec<usize> = (0..4000).map(|index| if index == 1000 { 900 << 10 } else { index % 1500 }).collect();
         let mut commands = Vec::new();
         for (index, size) in sizes.iter().enumerate() {
             let envelope = Envelope { origin, sequence: 5 + index as u64, ..Envelope::default() };
@@ -261,20 +253,13 @@ mod tests {
         let proposals = split_proposals(input, 512 << 10, Nanos(0));
         let mut next_sequence = 5;
         for proposal in &proposals {
-            assert!(
-                proposal.commands.len() <= 512 << 10 || proposal.count == 1,
-                "{}",
-                proposal.commands.len()
-            );
+            assert!(proposal.commands.len() <= 512 << 10 || proposal.count == 1, "{}", proposal.commands.len());
             assert_eq!((proposal.first_sequence, proposal.origin), (next_sequence, origin));
             assert_eq!(Command::decode_all(&proposal.commands).count(), proposal.count as usize);
             next_sequence += u64::from(proposal.count);
         }
         assert_eq!(next_sequence, 4005);
-        assert_eq!(
-            proposals.iter().flat_map(|proposal| proposal.commands.to_vec()).collect::<Vec<u8>>(),
-            commands
-        );
+        assert_eq!(proposals.iter().flat_map(|proposal| proposal.commands.to_vec()).collect::<Vec<u8>>(), commands);
     }
 
     fn drain(queue: &mut ProposalQueue) -> u32 {
@@ -297,13 +282,7 @@ mod tests {
         commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
         let mut queue = ProposalQueue::default();
         let commands = Arc::new(commands);
-        queue.admit(Proposal {
-            origin: Origin(1),
-            first_sequence: 1,
-            count: 1,
-            commands,
-            arrived_at: Nanos(0),
-        });
+        queue.admit(Proposal { origin: Origin(1), first_sequence: 1, count: 1, commands, arrived_at: Nanos(0) });
         assert_eq!(drain(&mut queue), 1);
     }
 }

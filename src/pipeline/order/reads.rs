@@ -58,8 +58,7 @@ impl ReadIndexQueue {
 
     /// Groups the reads of this turn. Returns the keep-alives if no reads follow them.
     pub fn finish_group(&mut self, now: Nanos) -> KeepAlives {
-        let (reads, keep_alives) =
-            (std::mem::take(&mut self.incoming), std::mem::take(&mut self.keep_alives));
+        let (reads, keep_alives) = (std::mem::take(&mut self.incoming), std::mem::take(&mut self.keep_alives));
         if reads.is_empty() {
             return keep_alives;
         }
@@ -74,8 +73,7 @@ impl ReadIndexQueue {
 
     /// Removes and returns the unsent reads that have waited longer than `timeout`.
     pub fn take_expired(&mut self, now: Nanos, timeout: Nanos) -> Vec<Reads> {
-        let expired_count =
-            self.unsent.iter().take_while(|group| now.since(group.queued_at) > timeout).count();
+        let expired_count = self.unsent.iter().take_while(|group| now.since(group.queued_at) > timeout).count();
         self.unsent.drain(..expired_count).flat_map(|group| group.reads).collect()
     }
 
@@ -162,11 +160,7 @@ mod tests {
         assert!(queue.has_unsent());
         queue.on_failed(request_ids[2]);
         let (retry_id, _) = queue.start_request();
-        assert_eq!(
-            tags(&queue.on_confirmed(retry_id).unwrap()),
-            [3, 4, 5],
-            "all are asked again, in their order"
-        );
+        assert_eq!(tags(&queue.on_confirmed(retry_id).unwrap()), [3, 4, 5], "all are asked again, in their order");
     }
 
     /// Regression: after a link broke, the read that followed a health check's keep-alive was resent, but the keep-alive was not.

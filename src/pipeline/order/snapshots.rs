@@ -117,15 +117,13 @@ impl SnapshotTracker {
     /// Whether the log has grown enough since the last snapshot, so that another one adds only a fifth to what the disk writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
         let last_size = self.files.last_key_value().map_or(0, |(_, (length, _))| *length);
-        let threshold =
-            limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
+        let threshold = limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 
     /// The snapshot indexes up to which the log may be compacted (while a member lags, while a member fetches a snapshot).
     pub fn compaction_floors(&mut self, limits: &OrderLimits) -> (Index, Index) {
-        while self.log_positions.len() > 1
-            && self.log_bytes - self.log_positions[0].1 > limits.transfer_retained_bytes
+        while self.log_positions.len() > 1 && self.log_bytes - self.log_positions[0].1 > limits.transfer_retained_bytes
         {
             self.log_positions.pop_front();
         }

@@ -89,8 +89,7 @@ impl Order {
                 PlanProgress::New | PlanProgress::Started => return true,
                 PlanProgress::Done => AdminResponse::Done,
                 PlanProgress::Replaced => AdminResponse::Rejected(
-                    "the plan was abandoned, or lost in a leader change; /status shows the current members"
-                        .into(),
+                    "the plan was abandoned, or lost in a leader change; /status shows the current members".into(),
                 ),
             };
             channels.admin_responses.send((id, response));

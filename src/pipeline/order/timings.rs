@@ -23,8 +23,7 @@ impl BatchTimings {
 
     pub fn on_appended(&mut self, now: Nanos, batch: &Batch, is_leader: bool) {
         let &BatchHeader { index, epoch, wall_ms, count, length, .. } = batch.header();
-        let trace =
-            Trace { index, epoch, wall_ms, commands: count, bytes: length, is_leader, ..Trace::default() };
+        let trace = Trace { index, epoch, wall_ms, commands: count, bytes: length, is_leader, ..Trace::default() };
         self.disk.begin(index.0, now);
         self.traces.begin(now, trace);
     }
@@ -68,16 +67,12 @@ impl BatchTimings {
 
     /// Publishes the histograms that are due. Returns when to call again.
     pub fn publish(&mut self, now: Nanos) -> Option<Nanos> {
-        [&mut self.commit, &mut self.disk, &mut self.apply]
-            .map(|tracker| tracker.publish(now))
-            .into_iter()
-            .min()
+        [&mut self.commit, &mut self.disk, &mut self.apply].map(|tracker| tracker.publish(now)).into_iter().min()
     }
 
     pub fn latencies(&self) -> [(&'static str, SharedHistogram); 3] {
         let BatchTimings { commit, disk, apply, .. } = self;
-        [("commit", commit), ("disk", disk), ("apply", apply)]
-            .map(|(name, tracker)| (name, tracker.published()))
+        [("commit", commit), ("disk", disk), ("apply", apply)].map(|(name, tracker)| (name, tracker.published()))
     }
 
     pub fn traces(&self, query: &TraceQuery) -> Vec<Trace> {

@@ -34,13 +34,7 @@ impl Order {
     }
 
     /// Handles a peer's request for part of a checkpoint delta.
-    pub(super) fn on_delta_request(
-        &mut self,
-        now: Nanos,
-        from: NodeId,
-        (index, since): (Index, Index),
-        offset: u64,
-    ) {
+    pub(super) fn on_delta_request(&mut self, now: Nanos, from: NodeId, (index, since): (Index, Index), offset: u64) {
         self.replica.on_fetch_progress(now, from, index);
         if let Some((_, Some(root))) = self.snapshots.file(index) {
             self.channels.apply.0.send_or_queue(ApplyIn::SendDeltaPart {
@@ -107,20 +101,15 @@ impl Order {
     /// heartbeat.
     pub(super) fn forward_damage_reports(&mut self) {
         let volume = &self.disk_space.volume;
-        if volume.has_damage_reports.load(Ordering::Relaxed)
-            && volume.has_damage_reports.swap(false, Ordering::Acquire)
+        if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)
         {
-            self.channels
-                .apply
-                .0
-                .send_or_queue(ApplyIn::LeavesDamaged(std::mem::take(&mut volume.damage().reported)));
+            self.channels.apply.0.send_or_queue(ApplyIn::LeavesDamaged(std::mem::take(&mut volume.damage().reported)));
         }
     }
 
     pub(super) fn broadcast(&mut self, msg: &Msg) {
         let node_id = self.replica.node_id();
-        let peers =
-            self.replica.config().members().iter().map(|member| member.id).filter(|&id| id != node_id);
+        let peers = self.replica.config().members().iter().map(|member| member.id).filter(|&id| id != node_id);
         self.outbox.extend(peers.map(|id| (id, msg.clone())));
     }
 }

@@ -60,12 +60,7 @@ impl Default for Authenticator {
 impl Authenticator {
     /// `salt` is random, and new in each boot of each node.
     pub fn new(key: Option<Arc<DirKey>>, salt: [u8; 32]) -> Authenticator {
-        Authenticator {
-            secrets: None,
-            key,
-            nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &salt),
-            nonce_count: 0,
-        }
+        Authenticator { secrets: None, key, nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &salt), nonce_count: 0 }
     }
 
     /// Returns a nonce that never repeats and cannot be predicted.
@@ -166,13 +161,7 @@ fn verify_hello(hello: &Hello) -> Result<Option<Fingerprint>, &'static str> {
 impl Peers {
     /// Handles bytes received on an outbound link, where the peer only ever sends a challenge. Returns false if `conn` is not a
     /// link.
-    pub(super) fn on_challenge_bytes(
-        &mut self,
-        now: Nanos,
-        conn: ConnId,
-        bytes: &[u8],
-        net: &mut impl Net,
-    ) -> bool {
+    pub(super) fn on_challenge_bytes(&mut self, now: Nanos, conn: ConnId, bytes: &[u8], net: &mut impl Net) -> bool {
         let Some(id) = self.node_by_conn(conn) else { return false };
         let link = self.links.get_mut(&id).expect("found by its connection");
         let Some((hello, challenge)) = &mut link.handshake else { return true };
@@ -180,9 +169,7 @@ impl Peers {
         match self.auth.respond(hello, challenge) {
             Ok(None) => {}
             Ok(Some((response, is_first))) => {
-                if !is_first
-                    && let Some(suppressed) = self.log_throttle.record(now, "older secret", link.ip())
-                {
+                if !is_first && let Some(suppressed) = self.log_throttle.record(now, "older secret", link.ip()) {
                     tracing::warn!(peer = %id, address = link.address, suppressed, "the peer authenticated with a later secret \
                         of this node's --peer-secret, not with the first");
                 }
@@ -208,9 +195,7 @@ impl Peers {
         if inbound.challenge.is_none() {
             let Some(hello) = Hello::decode(input)? else { return Ok(None) };
             if !self.is_certificate_valid_for(inbound.identity.as_deref(), hello.from.id, inbound.address) {
-                return Err(
-                    "its certificate does not name the node that it claims to be, or that node's host",
-                );
+                return Err("its certificate does not name the node that it claims to be, or that node's host");
             }
             if hello.cluster != self.cluster {
                 return Err("it belongs to another cluster");
@@ -226,20 +211,12 @@ impl Peers {
                 Some(peer_nonce) => peer_nonce,
                 None if is_optional => return Ok(Some((hello, verify_hello(&hello)?))),
                 None => {
-                    return Err(
-                        "it does not offer to prove that it has the cluster's secret (--peer-secret)",
-                    );
+                    return Err("it does not offer to prove that it has the cluster's secret (--peer-secret)");
                 }
             };
             let local_nonce = self.auth.callee_nonce(self.member_id.id);
             let secrets = self.auth.secrets.as_ref().expect("there is no challenge without");
-            Authenticator::write_challenge(
-                secrets,
-                self.cluster,
-                &peer_nonce,
-                &local_nonce,
-                &mut inbound.reply,
-            );
+            Authenticator::write_challenge(secrets, self.cluster, &peer_nonce, &local_nonce, &mut inbound.reply);
             inbound.challenge = Some((hello, local_nonce));
         }
         let (Some((hello, local_nonce)), Some(secrets)) = (&inbound.challenge, &self.auth.secrets) else {
@@ -258,10 +235,7 @@ mod tests {
 
     fn authenticator(secrets: &str, seed: u8) -> Authenticator {
         let secrets = Some(Secrets::new(secrets.as_bytes(), false).unwrap());
-        Authenticator {
-            secrets,
-            ..Authenticator::new(Some(Arc::new(DirKey::from_seed(&[seed; 32]))), [seed; 32])
-        }
+        Authenticator { secrets, ..Authenticator::new(Some(Arc::new(DirKey::from_seed(&[seed; 32]))), [seed; 32]) }
     }
 
     fn hello() -> Hello {
@@ -269,12 +243,7 @@ mod tests {
             cluster: ClusterId(3),
             from: MemberId { id: NodeId(1), incarnation: Incarnation(1) },
             to: NodeId(2),
-            peer_state: PeerState {
-                boot: BootCount(9),
-                promised: Epoch(7),
-                last_index: Index(5),
-                max_level: 3,
-            },
+            peer_state: PeerState { boot: BootCount(9), promised: Epoch(7), last_index: Index(5), max_level: 3 },
             connection_seq: 3,
             address: None,
             nonce: None,
@@ -287,24 +256,14 @@ mod tests {
         let mut hello = caller.sign_hello(hello());
         let (local_nonce, mut challenge) = (callee.next_nonce(), Vec::new());
         let secrets = callee.secrets.as_ref().unwrap();
-        Authenticator::write_challenge(
-            secrets,
-            hello.cluster,
-            &hello.nonce.unwrap(),
-            &local_nonce,
-            &mut challenge,
-        );
+        Authenticator::write_challenge(secrets, hello.cluster, &hello.nonce.unwrap(), &local_nonce, &mut challenge);
         assert_eq!(caller.respond(&hello, &challenge[..71]), Ok(None));
         let (response, _) = caller.respond(&hello, &challenge)?.unwrap();
         tamper(&mut hello);
-        assert_eq!(
-            Authenticator::verify_response(secrets, &hello, &local_nonce, &mut &response[..103]),
-            Ok(None)
-        );
+        assert_eq!(Authenticator::verify_response(secrets, &hello, &local_nonce, &mut &response[..103]), Ok(None));
         let with_trailer = [&response[..], b"x"].concat();
         let mut input = &with_trailer[..];
-        let key = Authenticator::verify_response(secrets, &hello, &local_nonce, &mut input)?
-            .expect("a whole answer");
+        let key = Authenticator::verify_response(secrets, &hello, &local_nonce, &mut input)?.expect("a whole answer");
         assert_eq!((key, input), (caller.key.map(|key| key.fingerprint()), &b"x"[..]));
         Ok(())
     }
@@ -351,8 +310,6 @@ mod tests {
             }
         }
         assert!(handshake(&steps[0], &steps[3], |_| {}).is_err());
-        assert!(
-            Secrets::new(b"the secret of old\nshort", false).is_err() && Secrets::new(b"\n", false).is_err()
-        );
+        assert!(Secrets::new(b"the secret of old\nshort", false).is_err() && Secrets::new(b"\n", false).is_err());
     }
 }

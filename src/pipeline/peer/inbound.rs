@@ -63,11 +63,7 @@ impl Peers {
             inbound.partial_frame = partial_frame;
             inbound.partial_frame.drain(..consumed);
         }
-        if inbound.partial_frame.len() > FRAME_MAX + HELLO_MAX {
-            Err("a frame exceeds the size limit")
-        } else {
-            Ok(())
-        }
+        if inbound.partial_frame.len() > FRAME_MAX + HELLO_MAX { Err("a frame exceeds the size limit") } else { Ok(()) }
     }
 
     fn process_frames(&mut self, inbound: &mut Inbound, input: &mut &[u8]) -> Result<(), &'static str> {
@@ -78,8 +74,7 @@ impl Peers {
                     return Ok(());
                 }
                 let Some((mut hello, key)) = self.read_hello(inbound, input)? else { return Ok(()) };
-                hello.address =
-                    hello.address.map(|announced| members::effective_address(announced, inbound.address));
+                hello.address = hello.address.map(|announced| members::effective_address(announced, inbound.address));
                 self.admit(&hello, key)?;
                 (inbound.sender, inbound.key) = (Some(hello.from), key);
                 hello.from
@@ -88,10 +83,7 @@ impl Peers {
         let (is_non_member, mut remaining_bytes) = (self.is_non_member(from), input.len());
         while let Some(msg) = Msg::decode(input)? {
             if is_non_member {
-                self.charge_non_member(
-                    &msg,
-                    std::mem::replace(&mut remaining_bytes, input.len()) - input.len(),
-                )?;
+                self.charge_non_member(&msg, std::mem::replace(&mut remaining_bytes, input.len()) - input.len())?;
             }
             self.stats.on_received(from.id, &msg);
             self.notify_order(PeerOut::Message { from, key: inbound.key, msg });
@@ -119,13 +111,11 @@ impl Peers {
             );
         }
         // When the list is full, evict the oldest entry, preferring peers that are no longer connected.
-        let is_disconnected = |(sender, ..): &(MemberId, _, _)| {
-            !self.inbounds.values().any(|inbound| inbound.sender == Some(*sender))
-        };
+        let is_disconnected =
+            |(sender, ..): &(MemberId, _, _)| !self.inbounds.values().any(|inbound| inbound.sender == Some(*sender));
         let is_full = self.latest_connections.len() >= INCARNATIONS_MAX;
-        let evict_index = existing_index.or_else(|| {
-            is_full.then(|| self.latest_connections.iter().position(is_disconnected).unwrap_or(0))
-        });
+        let evict_index = existing_index
+            .or_else(|| is_full.then(|| self.latest_connections.iter().position(is_disconnected).unwrap_or(0)));
         if let Some(index) = evict_index {
             self.latest_connections.remove(index);
         }
@@ -133,8 +123,7 @@ impl Peers {
         self.notify_order(PeerOut::Hello { from: hello.from, peer_state: hello.peer_state, key });
         // A peer that has just connected is probably reachable, so dial it now.
         if let Some(link) = self.links.get_mut(&hello.from.id)
-            && let LinkState::Down { dial_at } | LinkState::Dialling { redial_at: dial_at, .. } =
-                &mut link.state
+            && let LinkState::Down { dial_at } | LinkState::Dialling { redial_at: dial_at, .. } = &mut link.state
         {
             *dial_at = Nanos(0);
         }
@@ -187,8 +176,7 @@ impl Peers {
 
     pub(super) fn on_inbound_closed(&mut self, inbound: &Inbound, net: &mut impl Net) {
         let Some(id) = inbound.sender.map(|from| from.id) else { return };
-        if has_inbound_from(&self.inbounds, id) || !self.links.get(&id).is_some_and(|link| link.is_non_member)
-        {
+        if has_inbound_from(&self.inbounds, id) || !self.links.get(&id).is_some_and(|link| link.is_non_member) {
             return;
         }
         let link = self.links.remove(&id).expect("checked above");

@@ -7,9 +7,7 @@ use quorate_base::ports::{Net, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, NodeId, host_of};
 use quorate_replica::KeyReport;
 
-use super::{
-    CHALLENGE_PREFIX, MemberList, PeerOut, PeerQuery, Peers, REDIAL_DELAY_MAX, decode_response, members,
-};
+use super::{CHALLENGE_PREFIX, MemberList, PeerOut, PeerQuery, Peers, REDIAL_DELAY_MAX, decode_response, members};
 
 const TIMEOUT: Nanos = Nanos(5_000_000_000);
 /// No list of members is longer.
@@ -69,9 +67,7 @@ impl Peers {
         let members = members.into_iter().map(|(id, address)| (Some(id), address));
         for (member, address) in members.chain(trusted_peers.map(|address| (None, address.clone()))) {
             let is_recent = |lookup: &KeyLookup| {
-                lookup.member == member
-                    && lookup.address == address
-                    && now.since(lookup.started_at) < REDIAL_DELAY_MAX
+                lookup.member == member && lookup.address == address && now.since(lookup.started_at) < REDIAL_DELAY_MAX
             };
             if !pending.iter().any(is_recent)
                 && let Some(socket_addr) = members::resolve(self.resolver.as_deref(), &address)

@@ -50,8 +50,7 @@ impl Link {
     /// A leader ignores the commands before the first one that it receives from an origin. Some of those may have been lost with
     /// the previous connection. So a new connection carries no commands until the order stage has noticed it and resent them all.
     pub fn accepts(&self, msg: &Msg, links_seen: u64) -> bool {
-        matches!(self.state, LinkState::Up(_))
-            && (links_seen >= self.number || !matches!(msg, Msg::Forward { .. }))
+        matches!(self.state, LinkState::Up(_)) && (links_seen >= self.number || !matches!(msg, Msg::Forward { .. }))
     }
 
     pub fn host(&self) -> &str {

@@ -57,8 +57,7 @@ impl LinkStats {
     }
 
     pub fn on_received(&mut self, from: NodeId, msg: &Msg) {
-        let (Msg::AppendResponse { epoch, read_round, .. }
-        | Msg::HeartbeatResponse { epoch, read_round, .. }) = msg
+        let (Msg::AppendResponse { epoch, read_round, .. } | Msg::HeartbeatResponse { epoch, read_round, .. }) = msg
         else {
             return;
         };

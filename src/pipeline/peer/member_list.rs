@@ -48,12 +48,10 @@ impl MemberList {
     }
 
     /// Also returns the key of the responding node.
-    pub(super) fn decode_with_key(
-        body: &[u8],
-    ) -> Result<(ClusterId, Membership, Option<Fingerprint>), &'static str> {
+    pub(super) fn decode_with_key(body: &[u8]) -> Result<(ClusterId, Membership, Option<Fingerprint>), &'static str> {
         let (cluster, mut rest) = body.split_first_chunk::<16>().ok_or(queries::NOT_A_QUORATE_NODE)?;
-        let members = Membership::decode(&mut rest)
-            .ok_or("its member list has a format that this build does not support")?;
+        let members =
+            Membership::decode(&mut rest).ok_or("its member list has a format that this build does not support")?;
         Ok((ClusterId(u128::from_le_bytes(*cluster)), members, rest.first_chunk().copied().map(Fingerprint)))
     }
 }
@@ -69,8 +67,7 @@ mod tests {
         for end in 0..bytes.len() {
             assert_eq!(queries::decode_response(&bytes[..end]), Ok(None), "{end}");
         }
-        let (cluster, decoded) =
-            MemberList::decode(queries::decode_response(&bytes).unwrap().unwrap()).unwrap();
+        let (cluster, decoded) = MemberList::decode(queries::decode_response(&bytes).unwrap().unwrap()).unwrap();
         assert_eq!((cluster, decoded.members().len()), (ClusterId(7), 3));
         assert!(
             decoded.members().iter().all(|member| member.incarnation == REDACTED_INCARNATION),

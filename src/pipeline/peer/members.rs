@@ -65,15 +65,10 @@ impl Peers {
         // node can respond even if its configuration does not list this node.
         let has_local_address = self.address.is_some();
         let mut redialled = Vec::new();
-        for (id, link) in
-            self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address)
-        {
+        for (id, link) in self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address) {
             if let Some(conn) = link.state.conn() {
                 net.close(conn);
-                *link = Link {
-                    is_non_member: link.is_non_member,
-                    ..Link::new(std::mem::take(&mut link.address), now)
-                };
+                *link = Link { is_non_member: link.is_non_member, ..Link::new(std::mem::take(&mut link.address), now) };
                 redialled.push(*id);
             }
         }

@@ -47,9 +47,7 @@ impl Peers {
             };
             let victim = if non_members().count() > INBOUNDS_MAX {
                 non_members().min_by_key(|(_, inbound)| inbound.accepted_at)
-            } else if non_members().map(|(_, inbound)| inbound.partial_frame.capacity()).sum::<usize>()
-                > BYTES_MAX
-            {
+            } else if non_members().map(|(_, inbound)| inbound.partial_frame.capacity()).sum::<usize>() > BYTES_MAX {
                 non_members().max_by_key(|(_, inbound)| inbound.partial_frame.capacity())
             } else {
                 None

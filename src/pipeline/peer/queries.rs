@@ -140,11 +140,7 @@ impl Peers {
     }
 
     /// Handles a query that precedes the hello, at most once per connection. Returns true if more input is needed.
-    pub(super) fn handle_query(
-        &mut self,
-        inbound: &mut Inbound,
-        input: &mut &[u8],
-    ) -> Result<bool, &'static str> {
+    pub(super) fn handle_query(&mut self, inbound: &mut Inbound, input: &mut &[u8]) -> Result<bool, &'static str> {
         let (query, signer) = if let QueryState::Challenged(nonce, query) = &inbound.query_state {
             let Some(signer) = self.authenticate_query(nonce, query, input)? else { return Ok(true) };
             (query.clone(), signer)
@@ -158,9 +154,7 @@ impl Peers {
             if inbound.query_state != QueryState::Idle {
                 return Err("it sends repeated requests without identifying itself");
             }
-            if !self.verifies_by_host
-                && inbound.identity.as_ref().is_some_and(|signer| signer.nodes.is_empty())
-            {
+            if !self.verifies_by_host && inbound.identity.as_ref().is_some_and(|signer| signer.nodes.is_empty()) {
                 return Err("its request is reserved for nodes, and its certificate names no node");
             }
             // While the secret is optional, nodes without it may request the member list, but nothing else.
@@ -183,9 +177,7 @@ impl Peers {
                 self.member_list.encode(self.cluster, key, &mut inbound.reply);
             }
             PeerQuery::Page(page)
-                if signer.is_none()
-                    && self.requires_member_key(&page)
-                    && !planted::is(Bug::ObeyRemovedMember) =>
+                if signer.is_none() && self.requires_member_key(&page) && !planted::is(Bug::ObeyRemovedMember) =>
             {
                 self.audit_denied_query(inbound.address, &page);
                 encode_response(NOT_A_MEMBER_BODY, &mut inbound.reply);
@@ -220,8 +212,7 @@ impl Peers {
         }
         *input = rest;
         let parts: [&[u8]; 3] = [nonce, &[self.member_id.id.0], &query.encode()];
-        let key =
-            KeySignature::from_bytes(signed).and_then(|signed| verify_signature(&signed, "page", &parts));
+        let key = KeySignature::from_bytes(signed).and_then(|signed| verify_signature(&signed, "page", &parts));
         Ok(Some(key.and_then(|key| self.member_list.0.member_by_key(key)).map(|member| member.id)))
     }
 

@@ -18,10 +18,7 @@ struct FakeNet {
 
 impl Net for FakeNet {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        assert!(
-            self.sent.iter().all(|(other, _)| *other != conn),
-            "a second send before the first came back"
-        );
+        assert!(self.sent.iter().all(|(other, _)| *other != conn), "a second send before the first came back");
         self.sent.push((conn, buffer));
     }
     fn pause(&mut self, conn: ConnId, paused: bool) {
@@ -39,8 +36,7 @@ impl Net for FakeNet {
 }
 
 const CLUSTER: ClusterId = ClusterId(7);
-const PEER_STATE: PeerState =
-    PeerState { boot: BootCount(1), promised: Epoch(1), last_index: Index(1), max_level: 1 };
+const PEER_STATE: PeerState = PeerState { boot: BootCount(1), promised: Epoch(1), last_index: Index(1), max_level: 1 };
 
 fn member_id(id: u8) -> MemberId {
     MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) }
@@ -58,11 +54,7 @@ fn setup(capacity: usize) -> (Peers, Rx<PeerOut>, FakeNet) {
 impl Peers {
     fn accept(&mut self, net: &mut FakeNet, conn: ConnId) {
         let from = "127.0.0.1:9".parse().unwrap();
-        self.on_net(
-            Nanos(1),
-            &NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None },
-            net,
-        );
+        self.on_net(Nanos(1), &NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None }, net);
     }
 
     fn receive(&mut self, net: &mut FakeNet, conn: ConnId, bytes: &[u8]) {
@@ -137,11 +129,7 @@ fn short_lived_connections_do_not_evict_a_connected_peer() {
         .encode(&mut bytes);
         peers.accept(&mut net, conn(10 + caller));
         peers.receive(&mut net, conn(10 + caller), &bytes);
-        peers.on_net(
-            Nanos(1),
-            &NetEvent::Closed { conn: conn(10 + caller), reason: CloseReason::Closed },
-            &mut net,
-        );
+        peers.on_net(Nanos(1), &NetEvent::Closed { conn: conn(10 + caller), reason: CloseReason::Closed }, &mut net);
     }
     assert!(peers.latest_connections.len() <= INCARNATIONS_MAX);
     peers.accept(&mut net, conn(2));
@@ -208,9 +196,11 @@ fn a_leaving_message_is_forwarded() {
     Msg::ShuttingDown.encode(&mut leaving_bytes);
     peers.receive(&mut net, conn(1), &leaving_bytes);
     let mut drained = std::iter::from_fn(|| events.try_recv());
-    assert!(drained.any(
-        |event| matches!(event, PeerOut::Message { from, msg: Msg::ShuttingDown, .. } if from == member_id(2))
-    ));
+    assert!(
+        drained.any(
+            |event| matches!(event, PeerOut::Message { from, msg: Msg::ShuttingDown, .. } if from == member_id(2))
+        )
+    );
 }
 
 #[test]
@@ -233,11 +223,7 @@ fn new_connections_evict_only_unauthenticated_ones() {
     (1..=1_000).for_each(|slot| peers.accept(&mut net, conn(slot)));
     assert!(peers.inbounds.len() < 100 && !net.closed.contains(&conn(0)));
     peers.receive(&mut net, conn(1_000), &hello(3, 1));
-    assert_eq!(
-        peers.inbounds[&conn(1_000)].sender,
-        Some(member_id(3)),
-        "there is room for a member at any time"
-    );
+    assert_eq!(peers.inbounds[&conn(1_000)].sender, Some(member_id(3)), "there is room for a member at any time");
 }
 
 /// Regression: a second query crashed the process if the first response had not been read yet.
@@ -251,34 +237,24 @@ fn the_member_list_is_sent_once_and_requires_the_secret() {
     assert_eq!((&net.closed[..], net.sent.len()), (&[conn(1)][..], 0));
 
     peers.set_secrets(secrets("the secret of ours", false));
-    for (slot, key, expects_response) in
-        [(2, "the secret of ours", true), (3, "another secret, of theirs", false)]
-    {
+    for (slot, key, expects_response) in [(2, "the secret of ours", true), (3, "another secret, of theirs", false)] {
         peers.accept(&mut net, conn(slot));
         peers.receive(&mut net, conn(slot), MEMBERS_QUERY);
         let (_, nonce) = net.sent.pop().unwrap();
         let nonce = nonce.strip_prefix(CHALLENGE_PREFIX).unwrap().try_into().unwrap();
-        let proof =
-            PeerQuery::Members.challenge_response(NodeId(1), &nonce, Some(&secrets(key, false)), None);
+        let proof = PeerQuery::Members.challenge_response(NodeId(1), &nonce, Some(&secrets(key, false)), None);
         peers.receive(&mut net, conn(slot), &proof[..9]);
         peers.receive(&mut net, conn(slot), &proof[9..]);
         // The runtime has not yet reported the nonce as sent, so the response stays queued.
         assert!(net.sent.is_empty());
         peers.on_net(Nanos(1), &NetEvent::Sent { conn: conn(slot), buffer: Vec::new() }, &mut net);
-        assert_eq!(
-            (net.sent.pop().is_some(), net.closed.contains(&conn(slot))),
-            (expects_response, !expects_response)
-        );
+        assert_eq!((net.sent.pop().is_some(), net.closed.contains(&conn(slot))), (expects_response, !expects_response));
     }
 
     // A client certificate from the same CA is not valid for a node.
     let (mut peers, _events, mut net) = setup(64);
     let (identity, from) = (Some(Arc::new(Identity::default())), "127.0.0.1:9".parse().unwrap());
-    peers.on_net(
-        Nanos(1),
-        &NetEvent::Accepted { conn: conn(1), listener: Listener::PEERS, from, identity },
-        &mut net,
-    );
+    peers.on_net(Nanos(1), &NetEvent::Accepted { conn: conn(1), listener: Listener::PEERS, from, identity }, &mut net);
     peers.receive(&mut net, conn(1), MEMBERS_QUERY);
     assert_eq!((&net.closed[..], net.sent.len()), (&[conn(1)][..], 0));
 }
@@ -340,25 +316,16 @@ fn admin_responses_are_relayed_to_other_nodes() {
     assert!(net.sent.remove(0).1.starts_with(CHALLENGE_PREFIX) && queries.is_empty());
     peers.accept(&mut net, conn(4));
     peers.receive(&mut net, conn(4), MEMBERS_QUERY);
-    assert!(
-        decode_response(&net.sent.remove(0).1).unwrap().is_some(),
-        "a joining node may have no secret yet"
-    );
+    assert!(decode_response(&net.sent.remove(0).1).unwrap().is_some(), "a joining node may have no secret yet");
 }
 
 /// Regression: the stage kept waiting for a pending dial long after the network had recovered.
 #[test]
 fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
     let ((mut tx, rx), (event_tx, _events)) = (channel(8), channel(64));
-    let (mut peers, mut net) =
-        (Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, event_tx), FakeNet::default());
+    let (mut peers, mut net) = (Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, event_tx), FakeNet::default());
     let addresses = vec![(NodeId(2), "127.0.0.1:9".into())];
-    tx.send(PeerIn::Members {
-        peers: addresses,
-        local_addr: None,
-        member_list: MemberList::default(),
-        keys: vec![],
-    });
+    tx.send(PeerIn::Members { peers: addresses, local_addr: None, member_list: MemberList::default(), keys: vec![] });
     let mut now = Nanos(1);
     while now < Nanos(1_000_000_000) {
         now = peers.turn(now, &mut net).deadline;
@@ -396,31 +363,18 @@ fn a_new_link_forwards_no_commands_until_order_has_seen_it() {
 #[test]
 fn a_certificate_authenticates_the_member_whose_host_it_names() {
     let ((mut tx, rx), (event_tx, _events)) = (channel(8), channel(64));
-    let (mut peers, mut net) =
-        (Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, event_tx), FakeNet::default());
+    let (mut peers, mut net) = (Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, event_tx), FakeNet::default());
     peers.enable_host_verification();
     let addresses = vec![(NodeId(2), "b.example:2380".into())];
-    tx.send(PeerIn::Members {
-        peers: addresses,
-        local_addr: None,
-        member_list: MemberList::default(),
-        keys: vec![],
-    });
+    tx.send(PeerIn::Members { peers: addresses, local_addr: None, member_list: MemberList::default(), keys: vec![] });
     peers.turn(Nanos(1), &mut net);
     // Node 3 is not in the configuration yet, so it must connect from the host in its certificate.
-    for (slot, id, host, is_accepted) in [
-        (1, 2, "c.example", false),
-        (2, 2, "b.example", true),
-        (3, 3, "b.example", false),
-        (4, 3, "127.0.0.1", true),
-    ] {
+    for (slot, id, host, is_accepted) in
+        [(1, 2, "c.example", false), (2, 2, "b.example", true), (3, 3, "b.example", false), (4, 3, "127.0.0.1", true)]
+    {
         let identity = Some(Arc::new(Identity { hosts: vec![host.into()], ..Identity::default() }));
         let (conn, from) = (conn(slot), "127.0.0.1:9".parse().unwrap());
-        peers.on_net(
-            Nanos(1),
-            &NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity },
-            &mut net,
-        );
+        peers.on_net(Nanos(1), &NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity }, &mut net);
         peers.receive(&mut net, conn, &hello(id, slot.into()));
         assert_eq!(!net.closed.contains(&conn), is_accepted, "{host} as node {id}");
     }
@@ -456,11 +410,7 @@ fn only_admin_commands_from_members_are_executed() {
         assert_eq!(send_query(1, Some(2), &command, local_id), (Some(Some(NodeId(2))), false), "a member");
         assert_eq!(send_query(2, Some(3), &command, local_id), (None, true), "a removed one");
         assert_eq!(send_query(3, None, &command, local_id), (None, true), "one without a key");
-        assert_eq!(
-            send_query(4, Some(2), &other_query, local_id),
-            (None, true),
-            "it has signed another question"
-        );
+        assert_eq!(send_query(4, Some(2), &other_query, local_id), (None, true), "it has signed another question");
         assert_eq!(send_query(5, Some(2), &command, NodeId(2)), (None, true), "and for another node");
     }
 }
@@ -510,8 +460,7 @@ fn the_proof_of_a_callee_is_not_valid_for_another_node() {
     peers.set_secrets(secrets("the secret of ours", false));
     let mut caller = Authenticator::default();
     caller.secrets = Some(secrets("the secret of ours", false));
-    let (hello, mut bytes) =
-        (caller.sign_hello(Hello::decode(&mut &hello(2, 1)[..]).unwrap().unwrap()), Vec::new());
+    let (hello, mut bytes) = (caller.sign_hello(Hello::decode(&mut &hello(2, 1)[..]).unwrap().unwrap()), Vec::new());
     hello.encode(&mut bytes);
     peers.accept(&mut net, conn(1));
     peers.receive(&mut net, conn(1), &bytes);

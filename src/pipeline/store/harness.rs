@@ -1,9 +1,7 @@
 //! Runs the store stage on an in-memory disk, for the tests of this crate and of the tools.
 
 use quorate_base::ports::File;
-use quorate_base::{
-    BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, Rng,
-};
+use quorate_base::{BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, Rng};
 use quorate_journal::message::{HardState, StoreIn, StoreOut};
 use quorate_journal::test_disk::{CrashModel, TestDisk};
 use quorate_journal::{Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, flag, format, open};
@@ -55,10 +53,7 @@ impl Harness {
         let (store_tx, rx) = channel(64);
         let store = Store::new(log, snapshots.into_iter().map(File::Snapshot).collect(), store_rx, store_tx);
         let now = Nanos(1);
-        (
-            Harness { store, disk, tx, rx, hard_state, now, outputs: Vec::new(), durable, chain, next_index },
-            report,
-        )
+        (Harness { store, disk, tx, rx, hard_state, now, outputs: Vec::new(), durable, chain, next_index }, report)
     }
 
     pub fn turn(&mut self) {
@@ -106,8 +101,7 @@ impl Harness {
             self.tx.send(StoreIn::Fetch { request_id: 1, from: index, bytes: 1 });
             self.settle();
         }
-        let damaged =
-            |out: &StoreOut| if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None };
+        let damaged = |out: &StoreOut| if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None };
         self.outputs.iter().filter_map(damaged).collect()
     }
 

@@ -95,8 +95,7 @@ impl Pages {
             .files
             .iter()
             .map(|&(file_number, len)| file_number * slots_per_file + len.div_ceil(extent_bytes) as u32);
-        let extent_ends =
-            page_files.roots.iter().flat_map(|(_, root)| &root.extents).map(|extent| extent.slot + 1);
+        let extent_ends = page_files.roots.iter().flat_map(|(_, root)| &root.extents).map(|extent| extent.slot + 1);
         let newest = page_files.roots.last().filter(|_| planted::is(Bug::StripsOfNewestRoot));
         let slot_count = file_ends.chain(extent_ends).max().unwrap_or(0);
         Pages {
@@ -114,8 +113,7 @@ impl Pages {
     }
 
     pub fn describe(&self) -> String {
-        let attempt =
-            self.attempt.as_ref().map(|attempt| (attempt.index, attempt.queue.len(), &attempt.pacer));
+        let attempt = self.attempt.as_ref().map(|attempt| (attempt.index, attempt.queue.len(), &attempt.pacer));
         format!("checkpoint {attempt:?}")
     }
 
@@ -144,8 +142,7 @@ impl Pages {
     }
 
     fn set_current(&mut self, root: Option<Arc<Root>>) {
-        let is_older =
-            self.current_root.as_ref().zip(root.as_ref()).is_some_and(|(old, new)| old.index > new.index);
+        let is_older = self.current_root.as_ref().zip(root.as_ref()).is_some_and(|(old, new)| old.index > new.index);
         if !(is_older && planted::is(Bug::StripsOfNewestRoot)) {
             self.current_root = root;
         }
@@ -161,8 +158,7 @@ impl Pages {
         let mut is_used = vec![false; self.slot_count as usize];
         is_used[..self.initial_slot_count as usize].fill(!self.unread_files.is_empty());
         let live_roots: Vec<_> = self.live_roots.iter().filter_map(Weak::upgrade).collect();
-        let roots =
-            live_roots.iter().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current_root);
+        let roots = live_roots.iter().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current_root);
         let written = self.attempt.iter().flat_map(|attempt| &attempt.extents);
         let extents = roots.flat_map(|root| &root.extents).chain(written);
         for slot in extents.map(|extent| extent.slot).chain(self.busy_slots.iter().copied()) {
@@ -222,12 +218,7 @@ impl Store {
     }
 
     /// Handles a checkpoint request, or returns it if it must wait.
-    pub(super) fn accept_pages(
-        &mut self,
-        now: Nanos,
-        message: StoreIn,
-        disk: &mut impl Disk,
-    ) -> Option<StoreIn> {
+    pub(super) fn accept_pages(&mut self, now: Nanos, message: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
         match message {
             StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes, parent } => {
                 // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage, leave their verification to
@@ -244,21 +235,10 @@ impl Store {
                 let pages = &mut self.pages;
                 pages.last_attempt_id += 1;
                 let (attempt_id, queue, extents) = (pages.last_attempt_id, VecDeque::new(), Vec::new());
-                let parent = if planted::is(Bug::StripsOfNewestRoot) {
-                    parent.and(pages.current_root.clone())
-                } else {
-                    parent
-                };
-                pages.attempt = Some(Attempt {
-                    index,
-                    attempt_id,
-                    verify_writes,
-                    is_urgent: false,
-                    parent,
-                    queue,
-                    extents,
-                    pacer,
-                });
+                let parent =
+                    if planted::is(Bug::StripsOfNewestRoot) { parent.and(pages.current_root.clone()) } else { parent };
+                pages.attempt =
+                    Some(Attempt { index, attempt_id, verify_writes, is_urgent: false, parent, queue, extents, pacer });
                 // The state has come from a snapshot file, which stays until this checkpoint has replaced it.
                 if pages.current_root.is_none() {
                     self.release_free_slots(disk);
@@ -273,10 +253,8 @@ impl Store {
             StoreIn::CheckpointRoot { base, extents, manifest } => {
                 let attempt = self.pages.attempt.as_ref().filter(|attempt| attempt.index == base.index)?;
                 // The root makes the checkpoint valid, so it must not be written before all extents are durable.
-                let submitted_bytes =
-                    (attempt.extents.len() + attempt.queue.len()) as u64 * self.pages.extent_bytes;
-                let is_durable =
-                    attempt.pacer.written_bytes == submitted_bytes || planted::is(Bug::RootBeforeStrips);
+                let submitted_bytes = (attempt.extents.len() + attempt.queue.len()) as u64 * self.pages.extent_bytes;
+                let is_durable = attempt.pacer.written_bytes == submitted_bytes || planted::is(Bug::RootBeforeStrips);
                 if !is_durable || !self.snapshots.prepare_write(base.index, &mut self.ops, disk) {
                     return Some(StoreIn::CheckpointRoot { base, extents, manifest });
                 }
@@ -288,10 +266,7 @@ impl Store {
             StoreIn::Scrub(root) => self.pages.set_current(root),
             StoreIn::Unthrottle { index: None } => self.pages.is_urgent = true,
             StoreIn::Unthrottle { index } => {
-                self.pages
-                    .attempt
-                    .iter_mut()
-                    .for_each(|attempt| attempt.is_urgent |= index == Some(attempt.index));
+                self.pages.attempt.iter_mut().for_each(|attempt| attempt.is_urgent |= index == Some(attempt.index));
             }
             _ => unreachable!("only parcels for checkpoints come here"),
         }
@@ -307,19 +282,13 @@ impl Store {
                 .find(|extent| extent.number == *number)
                 .expect("a strip is in the previous checkpoint, or was just written")
         });
-        let root =
-            Arc::new(Root { index, extent_bytes: pages.extent_bytes, extents: extents.collect(), manifest });
+        let root = Arc::new(Root { index, extent_bytes: pages.extent_bytes, extents: extents.collect(), manifest });
         pages.scrubber.unchecked.retain(|number| root.extent(*number).is_some());
         if !attempt.verify_writes {
             pages.scrubber.unchecked.extend(attempt.extents.iter().map(|extent| extent.number));
         }
-        let file = self.snapshots.write_single_chunk(
-            index,
-            root.encode(),
-            snapshot::encode_seal(&base),
-            &mut self.ops,
-            disk,
-        );
+        let file =
+            self.snapshots.write_single_chunk(index, root.encode(), snapshot::encode_seal(&base), &mut self.ops, disk);
         pages.live_roots.retain(|root| root.strong_count() > 0);
         pages.live_roots.push(Arc::downgrade(&root));
         if planted::is(Bug::ReceivedBeforeDurable) {
@@ -339,8 +308,7 @@ impl Store {
             && !pages.is_creating
             && pages.releases_in_flight == 0
         {
-            let due_at =
-                attempt.pacer.next_write_at(attempt.extents.len() as u64 * size, self.log.used_bytes());
+            let due_at = attempt.pacer.next_write_at(attempt.extents.len() as u64 * size, self.log.used_bytes());
             if due_at > now && !pages.is_urgent && !attempt.is_urgent {
                 return due_at.min(scrub_at);
             }
@@ -366,12 +334,7 @@ impl Store {
     }
 
     /// Handles a completed page file operation. A failed extent write, for example on a full disk, fails only the checkpoint.
-    pub(super) fn on_pages(
-        &mut self,
-        step: Step,
-        result: Result<Option<Block>, DiskFault>,
-        disk: &mut impl Disk,
-    ) {
+    pub(super) fn on_pages(&mut self, step: Step, result: Result<Option<Block>, DiskFault>, disk: &mut impl Disk) {
         let (attempt_id, extent) = match step {
             Step::Write(attempt_id, extent) | Step::Verify(attempt_id, extent) => (attempt_id, extent),
             Step::Read(id, part) => {
@@ -399,9 +362,7 @@ impl Store {
                 self.fail_checkpoint(&fault, fault.is_out_of_space())
             }
             Ok(None)
-                if attempt.verify_writes
-                    && !planted::is(Bug::SkipReadBack)
-                    && !planted::is(Bug::RootBeforeStrips) =>
+                if attempt.verify_writes && !planted::is(Bug::SkipReadBack) && !planted::is(Bug::RootBeforeStrips) =>
             {
                 pages.busy_slots.insert(extent.slot);
                 self.ops.read(
@@ -413,10 +374,7 @@ impl Store {
                 );
             }
             Ok(Some(block)) if checksum::hash64(&block) != extent.checksum => {
-                self.fail_checkpoint(
-                    &format_args!("{file} at offset {offset} does not hold what was written"),
-                    false,
-                );
+                self.fail_checkpoint(&format_args!("{file} at offset {offset} does not hold what was written"), false);
             }
             _ => {
                 attempt.pacer.written_bytes += pages.extent_bytes;

@@ -58,8 +58,7 @@ impl Store {
             let index = Index(fetch.next_index.0 + fetch.run_headers.len() as u64);
             // Batches in flight cannot be read back yet. A damaged batch is tried again if a fetch begins with it.
             let location = self.log.locate_present(index).or_else(|| {
-                let is_retry =
-                    index == fetch.next_index && fetch.batches.is_empty() && fetch.run_headers.is_empty();
+                let is_retry = index == fetch.next_index && fetch.batches.is_empty() && fetch.run_headers.is_empty();
                 self.log.locate(index).filter(|_| is_retry && !self.repairs.contains_key(&index))
             });
             let Some((header, file, page)) = location.filter(|_| index <= self.written_index) else {
@@ -95,8 +94,7 @@ impl Store {
             let bytes = block.as_ref().and_then(|block| block.get(offset..offset + length));
             let batch = bytes.and_then(|bytes| Batch::from_block(Block::from_slice(bytes)).ok());
             // The batch may have been truncated or recycled during the read. The fetch then ends without reporting damage.
-            let is_in_log =
-                self.log.slot(header.index).is_some_and(|slot| slot.header.as_ref() == Some(header));
+            let is_in_log = self.log.slot(header.index).is_some_and(|slot| slot.header.as_ref() == Some(header));
             let is_retry = &mut self.fetches[position].is_retry;
             match batch.filter(|batch| batch.header() == header || planted::is(Bug::SkipPositionCheck)) {
                 _ if !is_in_log => return self.finish_fetch(position, None),
@@ -108,8 +106,7 @@ impl Store {
                     let fetch = &mut self.fetches[position];
                     fetch.batches.push(batch);
                     fetch.next_index = header.index.next();
-                    fetch.remaining_bytes =
-                        fetch.remaining_bytes.saturating_sub(length.next_multiple_of(PAGE));
+                    fetch.remaining_bytes = fetch.remaining_bytes.saturating_sub(length.next_multiple_of(PAGE));
                     fetch.is_retry = false;
                 }
                 // Retry this batch alone, because the error may be transient or belong to a neighbouring batch.

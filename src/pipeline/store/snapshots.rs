@@ -126,10 +126,7 @@ impl FileWriter {
     /// How much the next chunk may be delayed. The slack shrinks as the log approaches the reserve, at which clients must wait.
     fn slack(&self, log_free_bytes: u64) -> Slack {
         let reserve = self.reserved_log_bytes();
-        Slack::from_free_space(
-            log_free_bytes.saturating_sub(reserve),
-            self.log_free_bytes.saturating_sub(reserve),
-        )
+        Slack::from_free_space(log_free_bytes.saturating_sub(reserve), self.log_free_bytes.saturating_sub(reserve))
     }
 }
 
@@ -196,13 +193,7 @@ impl Snapshots {
     }
 
     /// Continues verifying the files whose next chunk is due. Returns the next deadline.
-    pub fn turn(
-        &mut self,
-        now: Nanos,
-        log_free_bytes: u64,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) -> Nanos {
+    pub fn turn(&mut self, now: Nanos, log_free_bytes: u64, ops: &mut DiskOps, disk: &mut impl Disk) -> Nanos {
         (self.now, self.log_free_bytes) = (now, log_free_bytes);
         let idle_until = |file: &FileWriter| {
             file.seal_state.as_ref().filter(|_| file.in_flight == 0).map(|seal_state| seal_state.due_at)
@@ -222,8 +213,7 @@ impl Snapshots {
         match message {
             StoreIn::SnapshotChunk { index, offset, block, total_bytes } => {
                 let is_busy = |file: &FileWriter| file.is_aborted || file.chunks.len() >= CHUNKS_MAX;
-                if offset == 0 && !self.prepare_write(index, ops, disk)
-                    || self.writers.get(&index).is_some_and(is_busy)
+                if offset == 0 && !self.prepare_write(index, ops, disk) || self.writers.get(&index).is_some_and(is_busy)
                 {
                     return Some(StoreIn::SnapshotChunk { index, offset, block, total_bytes });
                 }
@@ -237,24 +227,12 @@ impl Snapshots {
                 assert_eq!(file.length, length, "snapshot {index} differs in length from its seal");
                 let (due_at, read_hasher) = (self.now, checksum::Hasher::default());
                 file.seal_state = Some(match planted::is(Bug::SkipReadBack) {
-                    false => SealState {
-                        seal,
-                        verified_bytes: 0,
-                        due_at,
-                        read_hasher,
-                        is_truncated: false,
-                        tail: None,
-                    },
+                    false => {
+                        SealState { seal, verified_bytes: 0, due_at, read_hasher, is_truncated: false, tail: None }
+                    }
                     true => {
                         let read_hasher = file.write_hasher.clone();
-                        SealState {
-                            seal,
-                            verified_bytes: length,
-                            due_at,
-                            read_hasher,
-                            is_truncated: false,
-                            tail: None,
-                        }
+                        SealState { seal, verified_bytes: length, due_at, read_hasher, is_truncated: false, tail: None }
                     }
                 });
                 self.step(index, ops, disk);
@@ -263,17 +241,10 @@ impl Snapshots {
                 let start = offset - offset % PAGE as u64;
                 let end = round_up_to_page(offset + len as u64);
                 let step = Step::Read { request_id, offset, len };
-                ops.read(
-                    Op::Snapshot(index, 0, step),
-                    self.file_for(index),
-                    start,
-                    (end - start) as usize,
-                    disk,
-                );
+                ops.read(Op::Snapshot(index, 0, step), self.file_for(index), start, (end - start) as usize, disk);
             }
             StoreIn::SnapshotKeep { index } => {
-                let old =
-                    self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
+                let old = self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
                 let duplicates = self.duplicates.extract_if(.., |file| file.snapshot_index() == Some(index));
                 let old: Vec<File> = old.into_iter().chain(duplicates).collect();
                 old.into_iter().for_each(|name| self.remove_file(name, ops, disk));
@@ -343,14 +314,7 @@ impl Snapshots {
         }
     }
 
-    fn queue_chunk(
-        &mut self,
-        index: Index,
-        offset: u64,
-        block: Block,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) {
+    fn queue_chunk(&mut self, index: Index, offset: u64, block: Block, ops: &mut DiskOps, disk: &mut impl Disk) {
         let Some(file) = self.writers.get_mut(&index) else { return }; // The file could not be written.
         assert_eq!(offset, file.length, "chunks of snapshot {index} come in order");
         // The hash and the length include the zero padding of a chunk's last page, because it is written to the file too.
@@ -399,25 +363,13 @@ impl Snapshots {
         }
         file.in_flight = 1;
         if seal_state.verified_bytes < length {
-            let count = (round_up_to_page(length) - seal_state.verified_bytes).min(VERIFY_CHUNK_BYTES as u64)
-                as usize;
+            let count = (round_up_to_page(length) - seal_state.verified_bytes).min(VERIFY_CHUNK_BYTES as u64) as usize;
             seal_state.due_at = slack.next_write_at(seal_state.due_at, now, count as u64, VERIFY_RATE);
-            ops.read(
-                Op::Snapshot(index, attempt_id, Step::Verify),
-                name,
-                seal_state.verified_bytes,
-                count,
-                disk,
-            );
+            ops.read(Op::Snapshot(index, attempt_id, Step::Verify), name, seal_state.verified_bytes, count, disk);
             return;
         }
         if !seal_state.is_truncated {
-            return ops.truncate(
-                Op::Snapshot(index, attempt_id, Step::Truncate),
-                name,
-                round_up_to_page(length),
-                disk,
-            );
+            return ops.truncate(Op::Snapshot(index, attempt_id, Step::Truncate), name, round_up_to_page(length), disk);
         }
         let trailer = Trailer {
             cluster,
@@ -450,9 +402,7 @@ impl Snapshots {
             let skip = offset as usize % PAGE;
             let block = match result.ok().flatten() {
                 Some(block) if skip == 0 && block.len() == len => block,
-                read => Block::from_slice(
-                    read.as_ref().and_then(|block| block.get(skip..skip + len)).unwrap_or(&[]),
-                ),
+                read => Block::from_slice(read.as_ref().and_then(|block| block.get(skip..skip + len)).unwrap_or(&[])),
             };
             out.push_back(StoreOut::SnapshotBytes { request_id, index, offset, block });
             return;

@@ -62,18 +62,13 @@ impl Store {
     pub(super) fn on_created(&mut self, now: Nanos, result: Result<(), DiskFault>, disk: &mut impl Disk) {
         match result {
             // Record the file in the superblock before its first use, so that recovery would notice its loss.
-            Ok(()) => {
-                self.superblock.set_file_count(self.log.next_file() + 1, &self.log, &mut self.ops, disk)
-            }
+            Ok(()) => self.superblock.set_file_count(self.log.next_file() + 1, &self.log, &mut self.ops, disk),
             // The log continues in its existing segments; only the spare one is missing.
             Err(fault) => {
                 if self.space.retry_at.is_none() {
-                    tracing::warn!(
-                        "{fault}; the log continues in its existing segments; free some disk space"
-                    );
+                    tracing::warn!("{fault}; the log continues in its existing segments; free some disk space");
                 }
-                (self.space.is_creating, self.space.retry_at) =
-                    (false, Some(now.plus(CREATE_RETRY_INTERVAL)));
+                (self.space.is_creating, self.space.retry_at) = (false, Some(now.plus(CREATE_RETRY_INTERVAL)));
             }
         }
     }

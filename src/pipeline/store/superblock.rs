@@ -59,8 +59,7 @@ impl SuperblockWriter {
     /// Whether a truncation or log reset is pending or in flight.
     pub fn is_truncating(&self) -> bool {
         let truncates = |change: &Change| change.truncation.is_some() || change.reset.is_some();
-        truncates(&self.pending)
-            || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
+        truncates(&self.pending) || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
     }
 
     /// The base index of the newest hard state that is not durable yet.
@@ -69,13 +68,7 @@ impl SuperblockWriter {
         self.pending.hard_state.as_ref().map(|hard_state| hard_state.base.index).or(in_flight)
     }
 
-    pub fn set_hard_state(
-        &mut self,
-        hard_state: HardState,
-        log: &Log,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) {
+    pub fn set_hard_state(&mut self, hard_state: HardState, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
         self.pending.hard_state = Some(hard_state);
         self.start(log, ops, disk);
     }
@@ -85,36 +78,22 @@ impl SuperblockWriter {
         self.start(log, ops, disk);
     }
 
-    pub fn truncate(
-        &mut self,
-        epoch: Epoch,
-        after: Index,
-        log: &Log,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) {
-        assert!(
-            after >= log.superblock().hard_state.commit,
-            "cutting above {after} would cut committed batches"
-        );
+    pub fn truncate(&mut self, epoch: Epoch, after: Index, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+        assert!(after >= log.superblock().hard_state.commit, "cutting above {after} would cut committed batches");
         assert!(after <= log.last_index(), "cutting above {after}, the log ends at {}", log.last_index());
         self.pending.truncation = Some((epoch, after));
         self.start(log, ops, disk);
     }
 
     pub fn reset(&mut self, reset: LogReset, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        assert!(
-            reset.base.index >= log.superblock().hard_state.base.index,
-            "a restart must not lower the base"
-        );
+        assert!(reset.base.index >= log.superblock().hard_state.base.index, "a restart must not lower the base");
         self.pending.reset = Some(reset);
         self.start(log, ops, disk);
     }
 
     /// Starts to write the next generation, if there are changes and none is being written.
     pub fn start(&mut self, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        let Change { hard_state: None, truncation: None, reset: None, file_count: None } = self.pending
-        else {
+        let Change { hard_state: None, truncation: None, reset: None, file_count: None } = self.pending else {
             if self.in_flight.is_none() {
                 let change = std::mem::take(&mut self.pending);
                 let superblock = successor(log, &change);

@@ -82,9 +82,10 @@ fn hard_state_restart_and_recycle_persist() {
     harness.tx.send(StoreIn::Recycle { below: Index(16) });
     harness.settle();
     assert!(
-        harness.outputs.iter().any(
-            |out| matches!(out, StoreOut::HardStateSaved(hard_state) if *hard_state == harness.hard_state)
-        )
+        harness
+            .outputs
+            .iter()
+            .any(|out| matches!(out, StoreOut::HardStateSaved(hard_state) if *hard_state == harness.hard_state))
     );
     assert!(harness.store.log.first_index() > Index(10), "{:?}", harness.store.log.first_index());
     let (harness, report) = Harness::open(harness.disk, &params);
@@ -104,10 +105,7 @@ fn hard_state_restart_and_recycle_persist() {
     harness.settle();
     assert_eq!(harness.durable, Index(91));
     let (harness, report) = Harness::open(harness.disk, &params);
-    assert_eq!(
-        (harness.hard_state.base, report.present_slots, harness.store.log.last_index()),
-        (base, 1, Index(91))
-    );
+    assert_eq!((harness.hard_state.base, report.present_slots, harness.store.log.last_index()), (base, 1, Index(91)));
 }
 
 /// Regression: two followers committed without the leader's disk, so a snapshot covered batches that the leader was still
@@ -131,11 +129,7 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     complete_others(&mut harness);
     assert_eq!(harness.durable, Index(1));
     let base = Base::from_header(batches[5].header());
-    harness.tx.send(StoreIn::SaveHardState(HardState {
-        commit: base.index,
-        base,
-        ..harness.hard_state.clone()
-    }));
+    harness.tx.send(StoreIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() }));
     harness.tx.send(StoreIn::Recycle { below: base.index.next() });
     (0..8).for_each(|_| drop(harness.append(1, 3000)));
     harness.turn();
@@ -165,12 +159,7 @@ fn base_past_damage_allows_a_later_commit_index() {
         base,
         ..hard_state.clone()
     }));
-    harness.tx.send(StoreIn::SaveHardState(HardState {
-        promised: Epoch(8),
-        commit: Index(18),
-        base,
-        ..hard_state
-    }));
+    harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(8), commit: Index(18), base, ..hard_state }));
     harness.settle();
     assert_eq!(harness.durable, Index(20));
     let (harness, report) = Harness::open(harness.disk, &params);
@@ -191,9 +180,7 @@ fn a_failed_write_is_final() {
     for index in 0..4 {
         let mut harness = Harness::new(new_disk(3, &params), &params);
         harness.append(1, 100);
-        harness
-            .tx
-            .send(StoreIn::SaveHardState(HardState { promised: Epoch(3), ..harness.hard_state.clone() }));
+        harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(3), ..harness.hard_state.clone() }));
         harness.turn();
         let event = harness.disk.fail(index, "input/output error");
         harness.store.on_disk(harness.now, event, &mut harness.disk);
@@ -203,11 +190,7 @@ fn a_failed_write_is_final() {
         let output_count = harness.outputs.len();
         harness.append(1, 100);
         harness.settle();
-        assert_eq!(
-            (harness.outputs.len(), harness.disk.in_flight.len()),
-            (output_count, 0),
-            "it falls silent"
-        );
+        assert_eq!((harness.outputs.len(), harness.disk.in_flight.len()), (output_count, 0), "it falls silent");
     }
 }
 
@@ -389,11 +372,7 @@ fn a_snapshot_is_read_back_before_it_is_sealed() {
     harness.outputs.clear();
     let length = write_snapshot(&mut harness, Index(9), &chunks[1..]);
     harness.settle();
-    assert_eq!(
-        harness.disk.files[&File::Snapshot(Index(9))].len(),
-        16384 + 4096,
-        "it begins with the old one's bytes"
-    );
+    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 16384 + 4096, "it begins with the old one's bytes");
     harness.tx.send(StoreIn::SnapshotSeal { index: Index(9), length, seal });
     harness.settle();
     assert_eq!(seal_result(&harness), Some(true));
@@ -467,10 +446,7 @@ fn full_disk_fails_the_snapshot_but_not_the_log() {
     harness.tx.send(StoreIn::SnapshotSeal { index: Index(1), length, seal });
     harness.append(1, 100);
     harness.settle();
-    assert_eq!(
-        (seal_result(&harness), reported_fault(&harness), harness.durable),
-        (Some(false), None, Index(2))
-    );
+    assert_eq!((seal_result(&harness), reported_fault(&harness), harness.durable), (Some(false), None, Index(2)));
 }
 
 /// Returns true if the store detects that a chunk on disk differs from what it wrote.
@@ -483,8 +459,7 @@ fn detects_corrupt_chunk() -> bool {
     let seal = quorate_base::Block::from_slice(&[]);
     harness.tx.send(StoreIn::SnapshotSeal { index: Index(7), length, seal });
     harness.settle();
-    let unsealed =
-        quorate_journal::snapshot::read_verified(&mut harness.disk, CLUSTER, Index(7), |_| ()).is_err();
+    let unsealed = quorate_journal::snapshot::read_verified(&mut harness.disk, CLUSTER, Index(7), |_| ()).is_err();
     seal_result(&harness) == Some(false) && unsealed
 }
 

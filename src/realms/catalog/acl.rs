@@ -90,13 +90,7 @@ impl State {
 }
 
 impl Catalog {
-    pub(super) fn apply_acl_op(
-        &mut self,
-        verb: Verb,
-        kind: AclKind,
-        id: Id,
-        requested: Grant<'_>,
-    ) -> OpOutcome {
+    pub(super) fn apply_acl_op(&mut self, verb: Verb, kind: AclKind, id: Id, requested: Grant<'_>) -> OpOutcome {
         let record = self.state.table(TableId::Grants).get(&acl_key(kind, &id)).map(<[u8]>::to_vec);
         let old = record.as_deref().and_then(Grant::open);
         let name_owner = self.state.grant_id_by_name(kind, requested.name);
@@ -108,11 +102,8 @@ impl Catalog {
             }
             // Check that the grant has not changed since the request was prepared. A zero id checks all grants.
             (Verb::CheckIndex, _) => {
-                let current_index = if id == [0; 16] {
-                    Some(self.state.topic_index(Topic::Grants))
-                } else {
-                    old.map(|old| old.modify)
-                };
+                let current_index =
+                    if id == [0; 16] { Some(self.state.topic_index(Topic::Grants)) } else { old.map(|old| old.modify) };
                 return match current_index == Some(requested.modify) {
                     true => Ok(true),
                     false => Err("a concurrent request has changed the ACLs; try again".into()),
@@ -125,15 +116,10 @@ impl Catalog {
                     (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
                 };
                 if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl) {
-                    let limit_text = if ttl < *TOKEN_TTL_RANGE_MS.start() {
-                        "less than 1m0s"
-                    } else {
-                        "more than 24h0m0s"
-                    };
+                    let limit_text =
+                        if ttl < *TOKEN_TTL_RANGE_MS.start() { "less than 1m0s" } else { "more than 24h0m0s" };
                     let ttl_s = ttl as f64 / 1000.0;
-                    return Err(format!(
-                        "ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"
-                    ));
+                    return Err(format!("ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"));
                 }
                 if expires_ms > 0 && self.state.has_id_prefix(&id) {
                     return Ok(false);
@@ -192,9 +178,7 @@ impl Catalog {
     pub(super) fn bootstrap(&mut self, reset_index: u64, id: Id, token: Grant<'_>) -> OpOutcome {
         let bootstrap_index = self.state.topic_index(Topic::Bootstrap);
         if bootstrap_index != reset_index {
-            return Err(format!(
-                "Permission denied: ACL bootstrap no longer allowed (reset index: {bootstrap_index})"
-            ));
+            return Err(format!("Permission denied: ACL bootstrap no longer allowed (reset index: {bootstrap_index})"));
         }
         let succeeded = self.apply_acl_op(Verb::Cas, AclKind::Token, id, token)?;
         if succeeded {

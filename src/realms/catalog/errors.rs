@@ -51,9 +51,7 @@ pub(super) fn key_exists(key: &[u8]) -> String {
 }
 
 pub(super) fn tree_too_large(limit: usize) -> String {
-    format!(
-        "a transaction that writes reads at most {limit} keys with one operation; read them in one of their own"
-    )
+    format!("a transaction that writes reads at most {limit} keys with one operation; read them in one of their own")
 }
 
 pub(super) fn check_session(key: &[u8], entry: Option<Entry<'_>>, session: Option<Id>) -> Result<(), String> {
@@ -62,8 +60,7 @@ pub(super) fn check_session(key: &[u8], entry: Option<Entry<'_>>, session: Optio
     if entry.session == session {
         return Ok(());
     }
-    let [actual, expected] =
-        [entry.session, session].map(|id| id.as_ref().map(format_uuid).unwrap_or_default());
+    let [actual, expected] = [entry.session, session].map(|id| id.as_ref().map(format_uuid).unwrap_or_default());
     Err(format!("failed session check for key {key}, current session {actual:?} != {expected:?}"))
 }
 

@@ -15,12 +15,8 @@ impl Catalog {
         let Some(node) = self.state.node(coordinate.node) else { return };
         let old = self.state.coordinate(coordinate.node);
         let index = self.execution.index;
-        let new = Coordinate {
-            create: old.map_or(index, |old| old.create),
-            modify: index,
-            node: node.name,
-            ..coordinate
-        };
+        let new =
+            Coordinate { create: old.map_or(index, |old| old.create), modify: index, node: node.name, ..coordinate };
         if old.is_some_and(|old| old.same_content(&new)) {
             return;
         }
@@ -36,8 +32,7 @@ impl Catalog {
             return false;
         }
         let mut record = Vec::new();
-        AutopilotConfig { create: old.map_or(index, |old| old.create), modify: index, ..config }
-            .write(&mut record);
+        AutopilotConfig { create: old.map_or(index, |old| old.create), modify: index, ..config }.write(&mut record);
         self.state.put(TableId::Meta, b"s", &record);
         self.execution.has_changed = true;
         true

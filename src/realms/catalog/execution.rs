@@ -241,8 +241,7 @@ impl Catalog {
             self.execution.offset = payload.len() - fields.0.len();
             let steps = self.execution.usage.steps(&self.execution.results);
             let outcome = self.apply_op(&op, is_txn);
-            steps_left =
-                steps_left.saturating_sub(1 + self.execution.usage.steps(&self.execution.results) - steps);
+            steps_left = steps_left.saturating_sub(1 + self.execution.usage.steps(&self.execution.results) - steps);
             let returns_result = matches!(
                 op,
                 Op::CreateSession(..) | Op::Query(..) | Op::FireEvent(_) | Op::Grant(..) | Op::Bootstrap(..)
@@ -272,8 +271,7 @@ impl Catalog {
         }
         self.end_command(effects);
         let start = reply::begin(&mut effects.reply);
-        let body =
-            if self.execution.errors.is_empty() { &self.execution.results } else { &self.execution.errors };
+        let body = if self.execution.errors.is_empty() { &self.execution.results } else { &self.execution.errors };
         effects.reply.extend_from_slice(body);
         reply::finish(&mut effects.reply, start, Status::Ok, self.execution.flags, self.state.index);
         Progress::Done
@@ -341,9 +339,7 @@ impl Catalog {
             match *op {
                 // A failed transaction returns only its errors.
                 _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
-                Op::Key(Verb::GetTree, prefix, _) => {
-                    usage.read_tree(&self.state, &authorizer, prefix, results)?
-                }
+                Op::Key(Verb::GetTree, prefix, _) => usage.read_tree(&self.state, &authorizer, prefix, results)?,
                 _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,
             }
             return Ok(true);
@@ -380,8 +376,7 @@ impl Catalog {
                 Ok(true)
             }
             Op::RegisterHost(node, check) => {
-                if self.state.node_by_address(node.address).is_none() && self.state.node(node.name).is_none()
-                {
+                if self.state.node_by_address(node.address).is_none() && self.state.node(node.name).is_none() {
                     self.put_node(node)?;
                     self.put_check(node.name, check)?;
                 }
@@ -430,35 +425,29 @@ impl Catalog {
                     None => false,
                 }
             }
-            Step::InvalidateSessions(prefix) => {
-                match self.first_key_with_prefix(TableId::SessionBindings, prefix) {
-                    Some(binding_key) => {
-                        self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
-                        true
-                    }
-                    None => false,
+            Step::InvalidateSessions(prefix) => match self.first_key_with_prefix(TableId::SessionBindings, prefix) {
+                Some(binding_key) => {
+                    self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
+                    true
                 }
-            }
-            Step::DeleteChecks { node, prefix } => {
-                match self.first_key_with_prefix(TableId::ChecksByService, prefix) {
-                    Some(found_key) => {
-                        let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
-                        self.delete_check(node, &String::from_utf8_lossy(id));
-                        true
-                    }
-                    None => false,
+                None => false,
+            },
+            Step::DeleteChecks { node, prefix } => match self.first_key_with_prefix(TableId::ChecksByService, prefix) {
+                Some(found_key) => {
+                    let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+                    self.delete_check(node, &String::from_utf8_lossy(id));
+                    true
                 }
-            }
-            Step::DeleteServices(node) => {
-                match self.first_key_with_prefix(TableId::Services, &key(&[node, ""])) {
-                    Some(found_key) => {
-                        let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
-                        self.delete_service(node, &String::from_utf8_lossy(id));
-                        true
-                    }
-                    None => false,
+                None => false,
+            },
+            Step::DeleteServices(node) => match self.first_key_with_prefix(TableId::Services, &key(&[node, ""])) {
+                Some(found_key) => {
+                    let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+                    self.delete_service(node, &String::from_utf8_lossy(id));
+                    true
                 }
-            }
+                None => false,
+            },
             Step::Replay { ops, offset } => self.replay(ops, offset),
             Step::ReplayStaged(staged) => self.schedule_staged_slice(staged),
             Step::ExpireKeys => self.expire_next_key(),

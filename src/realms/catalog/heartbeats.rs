@@ -108,12 +108,11 @@ impl Catalog {
     /// Applies `ops::HEARTBEAT_MISSED`. The payload is the expired timer's id.
     pub(super) fn on_heartbeat_missed(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
         let timer_id = FieldReader(payload).number();
-        let expired_key = timer_id
-            .and_then(|timer_id| dual_index::find_key(self.state.table(TableId::Heartbeats), timer_id));
+        let expired_key =
+            timer_id.and_then(|timer_id| dual_index::find_key(self.state.table(TableId::Heartbeats), timer_id));
         if let Some(table_key) = expired_key
             && let Some((kind, names)) = table_key.split_first()
-            && let Some((node, check)) =
-                std::str::from_utf8(names).ok().and_then(|names| names.split_once('\0'))
+            && let Some((node, check)) = std::str::from_utf8(names).ok().and_then(|names| names.split_once('\0'))
         {
             self.save_state();
             self.stop_timer(&table_key);

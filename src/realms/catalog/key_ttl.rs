@@ -16,8 +16,7 @@ impl Catalog {
     pub(super) fn expire_next_key(&mut self) -> bool {
         self.is_key_expiry_pending = false;
         let expiries = self.state.table_mut(TableId::KeyTtls);
-        let Some((_, key)) =
-            dual_index::first(expiries).filter(|(expires_at, _)| *expires_at <= self.execution.now.0)
+        let Some((_, key)) = dual_index::first(expiries).filter(|(expires_at, _)| *expires_at <= self.execution.now.0)
         else {
             return false;
         };

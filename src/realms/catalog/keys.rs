@@ -22,13 +22,7 @@ pub(super) fn tombstone_key(key: &[u8], is_tree: bool) -> Vec<u8> {
 }
 
 impl Catalog {
-    pub(super) fn apply_key_op(
-        &mut self,
-        verb: Verb,
-        key: &[u8],
-        entry: Entry<'_>,
-        is_txn: bool,
-    ) -> OpOutcome {
+    pub(super) fn apply_key_op(&mut self, verb: Verb, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
         if key.len() > KEY_MAX {
             return Err(errors::key_too_long());
         }
@@ -80,9 +74,7 @@ impl Catalog {
 
     fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
         let now = self.execution.now;
-        if dual_index::get(self.state.table(TableId::LockDelays), key)
-            .is_some_and(|deadline| deadline > now.0)
-        {
+        if dual_index::get(self.state.table(TableId::LockDelays), key).is_some_and(|deadline| deadline > now.0) {
             return if is_txn { Err(errors::lock_delay(key)) } else { Ok(false) };
         }
         let session = entry.session.ok_or("missing session")?;
@@ -103,8 +95,8 @@ impl Catalog {
         let index = self.execution.index;
         let old = self.state.entry(key);
         let old_holder = old.and_then(|old| old.session);
-        let mut lock_index = old.map_or(entry.lock_index, |old| old.lock_index)
-            + u64::from(session.is_some() && old_holder.is_none());
+        let mut lock_index =
+            old.map_or(entry.lock_index, |old| old.lock_index) + u64::from(session.is_some() && old_holder.is_none());
         if planted::is(Bug::LockCountFalls) {
             lock_index = u64::from(session.is_some());
         }

@@ -10,11 +10,8 @@ use super::{Catalog, SERF_CHECK_ID};
 
 impl Catalog {
     pub(super) fn apply_node_op(&mut self, verb: Verb, requested: Node<'_>) -> OpOutcome {
-        let old = if requested.id.is_empty() {
-            self.state.node(requested.name)
-        } else {
-            self.state.node_by_id(requested.id)
-        };
+        let old =
+            if requested.id.is_empty() { self.state.node(requested.name) } else { self.state.node_by_id(requested.id) };
         let modify_index = old.map(|old| old.modify);
         match verb {
             Verb::Set => self.put_node(requested)?,
@@ -49,8 +46,7 @@ impl Catalog {
         if !requested.id.is_empty() {
             let existing = self.state.node_by_id(requested.id).map(|existing| existing.name.to_string());
             self.check_name(&requested, existing.is_none())?;
-            if let Some(old_name) = existing.filter(|existing| !existing.eq_ignore_ascii_case(requested.name))
-            {
+            if let Some(old_name) = existing.filter(|existing| !existing.eq_ignore_ascii_case(requested.name)) {
                 self.delete_node(&old_name); // The node was renamed.
             }
         }
@@ -60,11 +56,8 @@ impl Catalog {
             return Ok(());
         }
         let index = self.execution.index;
-        let node = Node {
-            create: self.execution.create_index_for(old.map(|old| old.create)),
-            modify: index,
-            ..requested
-        };
+        let node =
+            Node { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
         if let Some(old) = old {
             self.unindex_node(&old);
         }
@@ -89,8 +82,7 @@ impl Catalog {
         else {
             return Ok(());
         };
-        let is_healthy =
-            self.state.check(holder.name, SERF_CHECK_ID).is_some_and(|check| check.status != CRITICAL);
+        let is_healthy = self.state.check(holder.name, SERF_CHECK_ID).is_some_and(|check| check.status != CRITICAL);
         if !is_healthy || holder.id.is_empty() && can_adopt {
             return Ok(());
         }

@@ -9,9 +9,7 @@
 use super::acl::AclKind;
 use super::fields::{FieldReader, FieldWriter};
 use super::permissions::Caller;
-use super::records::{
-    AutopilotConfig, Check, Coordinate, Entry, Event, Grant, Id, Node, Query, Service, Session,
-};
+use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Grant, Id, Node, Query, Service, Session};
 
 /// Payload: `flags u8`, the caller (see `Caller`), then operations.
 pub const WRITE: u8 = 1;
@@ -259,9 +257,7 @@ impl<'a> Op<'a> {
 
     pub fn is_read_only(&self) -> bool {
         match self {
-            Op::Key(verb, ..) | Op::Node(verb, _) | Op::Service(verb, ..) | Op::Check(verb, ..) => {
-                verb.is_read_only()
-            }
+            Op::Key(verb, ..) | Op::Node(verb, _) | Op::Service(verb, ..) | Op::Check(verb, ..) => verb.is_read_only(),
             _ => false,
         }
     }
@@ -332,12 +328,7 @@ impl<'a> OpResult<'a> {
             NODE => OpResult::Node(Node::take(fields)?),
             SERVICE => OpResult::Service(Service::take(fields)?),
             CHECK => OpResult::Check(fields.text()?, Check::take(fields)?, Service::take(fields)?),
-            GRANT => OpResult::Grant(
-                AclKind::take(fields)?,
-                fields.array()?,
-                Grant::take(fields)?,
-                fields.bytes()?,
-            ),
+            GRANT => OpResult::Grant(AclKind::take(fields)?, fields.array()?, Grant::take(fields)?, fields.bytes()?),
             _ => return None,
         })
     }

@@ -62,12 +62,7 @@ impl Authorizer<'_> {
     }
 
     /// Applies the matching rule, or else the default policy. Every permission check ends here.
-    fn decide(
-        &self,
-        resource: Resource,
-        access: Access,
-        find_level: impl FnOnce() -> Option<AccessLevel>,
-    ) -> bool {
+    fn decide(&self, resource: Resource, access: Access, find_level: impl FnOnce() -> Option<AccessLevel>) -> bool {
         let Some(caller) = self.caller.filter(|_| resource != Resource::Public) else { return true };
         // Access to ACLs always needs an explicit rule.
         find_level().map_or(caller.default_allow && resource != Resource::Acl, |level| level.allows(access))
@@ -98,11 +93,7 @@ impl Authorizer<'_> {
 
     /// Fails with Consul's error text unless the access is allowed.
     pub fn require(&self, resource: Resource, access: Access, name: &[u8]) -> Result<(), String> {
-        if self.allows(resource, access, name) {
-            Ok(())
-        } else {
-            Err(self.denied_error(resource, access, name))
-        }
+        if self.allows(resource, access, name) { Ok(()) } else { Err(self.denied_error(resource, access, name)) }
     }
 
     /// Requires write permission on all keys with this prefix.
@@ -113,12 +104,7 @@ impl Authorizer<'_> {
     }
 
     fn denied_error(&self, resource: Resource, access: Access, name: &[u8]) -> String {
-        errors::permission_denied(
-            self.caller.map_or(ANONYMOUS, |caller| caller.token),
-            resource,
-            access,
-            name,
-        )
+        errors::permission_denied(self.caller.map_or(ANONYMOUS, |caller| caller.token), resource, access, name)
     }
 }
 
@@ -148,10 +134,7 @@ impl State {
             if has_changed && !matches!(op, Op::Key(..)) {
                 continue;
             }
-            match (
-                self.authorize(&authorizer, &op).and_then(|()| self.authorize_stored_name(&authorizer, &op)),
-                op,
-            ) {
+            match (self.authorize(&authorizer, &op).and_then(|()| self.authorize_stored_name(&authorizer, &op)), op) {
                 (Err(error), _) => {
                     ops::put_error(&mut errors, op_index, &error);
                     if flags & ops::FLAG_TXN == 0 {
@@ -183,11 +166,7 @@ impl State {
     }
 
     /// Authorizes an operation again if it spells its node differently from the catalog.
-    pub(super) fn authorize_stored_name(
-        &self,
-        authorizer: &Authorizer<'_>,
-        op: &Op<'_>,
-    ) -> Result<(), String> {
+    pub(super) fn authorize_stored_name(&self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
         if authorizer.caller.is_none() || op.is_read_only() {
             return Ok(());
         }
@@ -218,8 +197,7 @@ impl State {
         if authorizer.caller.is_none() {
             return Ok(());
         }
-        let require_write =
-            |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
+        let require_write = |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
         let is_delete = |verb| matches!(verb, Verb::Delete | Verb::DeleteCas);
         match *op {
             Op::Key(Verb::Get | Verb::GetOrEmpty | Verb::GetTree, ..) => Ok(()),

@@ -56,11 +56,8 @@ impl Catalog {
             return Err(format!("invalid session \"{}\"", format_uuid(session)));
         }
         let (index, old) = (self.execution.index, self.state.query(id));
-        let query = Query {
-            create: self.execution.create_index_for(old.map(|old| old.create)),
-            modify: index,
-            ..requested
-        };
+        let query =
+            Query { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
         let mut record = Vec::new();
         query.write(&mut record);
         self.delete_query(id);

@@ -18,11 +18,8 @@ pub fn execute_read(
     match *op {
         Op::Key(verb, key, requested) => return read_key(state, authorizer, verb, key, &requested, emit),
         Op::Node(_, requested) => {
-            let node = if requested.id.is_empty() {
-                state.node(requested.name)
-            } else {
-                state.node_by_id(requested.id)
-            };
+            let node =
+                if requested.id.is_empty() { state.node(requested.name) } else { state.node_by_id(requested.id) };
             let node = node.ok_or_else(|| format!("node {:?} doesn't exist", requested.name))?;
             if can_read(Resource::Node, node.name) {
                 emit(OpResult::Node(node));

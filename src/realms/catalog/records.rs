@@ -28,14 +28,7 @@ impl<'a> Entry<'a> {
         let (create, modify) = (fields.number()?, fields.number()?);
         let (lock_index, flags) = (fields.number()?, fields.number()?);
         let session = if lock_index & HAS_SESSION_BIT != 0 { Some(fields.array()?) } else { None };
-        Some(Entry {
-            create,
-            modify,
-            lock_index: lock_index & !HAS_SESSION_BIT,
-            flags,
-            session,
-            value: fields.0,
-        })
+        Some(Entry { create, modify, lock_index: lock_index & !HAS_SESSION_BIT, flags, session, value: fields.0 })
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {

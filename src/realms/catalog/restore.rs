@@ -21,8 +21,7 @@ const RESTORE_ID_KEY: &[u8; 1] = b"w";
 /// Operations that register this cluster's servers again.
 fn server_ops(state: &State) -> Vec<u8> {
     let mut ops = Vec::new();
-    for (node, service) in state.instances(SERVER_SERVICE).filter(|(_, service)| service.id == SERVER_SERVICE)
-    {
+    for (node, service) in state.instances(SERVER_SERVICE).filter(|(_, service)| service.id == SERVER_SERVICE) {
         let name = node.name;
         Op::Node(Verb::Set, Node { modify: 0, ..node }).write(&mut ops);
         if let Some(check) = state.check(name, SERF_CHECK_ID) {
@@ -63,11 +62,7 @@ impl Catalog {
         if is_current && slice_number == ABORT_RESTORE {
             *staged = Table::new();
         } else if is_current {
-            self.state.put(
-                TableId::RestoreStaging,
-                &[&b"o"[..], &slice_number.to_be_bytes()].concat(),
-                fields.0,
-            );
+            self.state.put(TableId::RestoreStaging, &[&b"o"[..], &slice_number.to_be_bytes()].concat(), fields.0);
         }
         let start = reply::begin(&mut effects.reply);
         let flags = if is_current { 0 } else { CONDITION_FAILED };
@@ -75,18 +70,11 @@ impl Catalog {
     }
 
     /// Applies `ops::RESTORE`. `is_resumed` is true after the first turn.
-    pub(super) fn restore_all(
-        &mut self,
-        payload: &[u8],
-        is_resumed: bool,
-        effects: &mut Effects,
-    ) -> Progress {
+    pub(super) fn restore_all(&mut self, payload: &[u8], is_resumed: bool, effects: &mut Effects) -> Progress {
         let mut fields = FieldReader(payload);
         let (restore_id, last_index) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
         if !is_resumed {
-            if self.state.table(TableId::RestoreStaging).get(RESTORE_ID_KEY)
-                != Some(&restore_id.to_le_bytes()[..])
-            {
+            if self.state.table(TableId::RestoreStaging).get(RESTORE_ID_KEY) != Some(&restore_id.to_le_bytes()[..]) {
                 self.end_command(effects);
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;

@@ -106,8 +106,7 @@ impl<'a> Rule<'a> {
     }
 
     fn matches(&self, resource: Resource, name: &[u8]) -> bool {
-        self.resource == resource
-            && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
+        self.resource == resource && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
     }
 
     /// Whether both rules match the same resources, so that only one of them takes effect.
@@ -132,8 +131,7 @@ pub fn level_for_prefix<'a>(
     resource: Resource,
     prefix: &[u8],
 ) -> Option<AccessLevel> {
-    let mut nested_rules =
-        rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
+    let mut nested_rules = rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
     let allows_write = |rule: &Rule<'a>| {
         let same_target = rules.clone().filter(|other| other.has_same_target(rule));
         same_target.map(|other| other.level).max() == Some(AccessLevel::Write)
@@ -179,19 +177,11 @@ mod tests {
             ("app/secret/open", Read),
             ("app/secret/opener", Deny),
         ] {
-            assert_eq!(
-                level_for_name(rules.iter().copied(), Resource::Key, name.as_bytes()),
-                Some(level),
-                "{name}"
-            );
+            assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, name.as_bytes()), Some(level), "{name}");
         }
         assert_eq!(level_for_name(rules.iter().copied(), Resource::Node, b"x"), None);
         rules.extend(self::rules(&[("app/", false, List), ("", false, Deny)]));
-        assert_eq!(
-            level_for_name(rules.iter().copied(), Resource::Key, b"app/x"),
-            Some(Write),
-            "the stricter of two"
-        );
+        assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, b"app/x"), Some(Write), "the stricter of two");
         assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, b"x"), Some(Deny));
     }
 
@@ -206,11 +196,7 @@ mod tests {
         assert_eq!(prefix_level(&base_rules, "b/c"), Some(Read));
         assert_eq!(prefix_level(&base_rules, "c"), None);
         let with_write = [&base_rules[..], &rules(&[("app/x/y", true, Write)])].concat();
-        assert_eq!(
-            prefix_level(&with_write, "app/"),
-            Some(Write),
-            "another policy allows what that rule does not"
-        );
+        assert_eq!(prefix_level(&with_write, "app/"), Some(Write), "another policy allows what that rule does not");
         let with_deny = [&with_write[..], &rules(&[("app/x/y", true, Deny)])].concat();
         assert_eq!(prefix_level(&with_deny, "app/"), Some(Deny));
     }

@@ -15,9 +15,7 @@ impl Catalog {
         let modify_index = self.state.service(node, requested.id).map(|old| old.modify);
         match verb {
             Verb::Set => self.put_service(node, requested)?,
-            Verb::Cas if modify_index.unwrap_or(0) == requested.modify => {
-                self.put_service(node, requested)?
-            }
+            Verb::Cas if modify_index.unwrap_or(0) == requested.modify => self.put_service(node, requested)?,
             Verb::Delete => {
                 self.delete_service(node, requested.id);
                 return Ok(true);
@@ -51,11 +49,8 @@ impl Catalog {
             return Ok(());
         }
         let index = self.execution.index;
-        let service = Service {
-            create: self.execution.create_index_for(old.map(|old| old.create)),
-            modify: index,
-            ..requested
-        };
+        let service =
+            Service { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
         let mut record = Vec::new();
         service.write(&mut record);
         self.state.put(TableId::Services, &table_key, &record);
@@ -162,8 +157,7 @@ impl Catalog {
         if !requested.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
-        let requested =
-            Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..requested };
+        let requested = Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..requested };
         if requested.status == CRITICAL {
             self.execution.push_step(Step::InvalidateSessions(key(&[node, requested.id, ""])));
         }
@@ -174,11 +168,8 @@ impl Catalog {
             return Ok(());
         }
         let index = self.execution.index;
-        let check = Check {
-            create: self.execution.create_index_for(old.map(|old| old.create)),
-            modify: index,
-            ..requested
-        };
+        let check =
+            Check { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
         let mut record = Vec::new();
         check.write(&mut record);
         self.state.put(TableId::Checks, &table_key, &record);

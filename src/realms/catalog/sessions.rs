@@ -135,11 +135,7 @@ impl Catalog {
                     self.save_state();
                     self.destroy_session(&id);
                 }
-            } else if self
-                .state
-                .grant(AclKind::Token, &id)
-                .is_some_and(|token| token.issued_at == last_renewal)
-            {
+            } else if self.state.grant(AclKind::Token, &id).is_some_and(|token| token.issued_at == last_renewal) {
                 self.delete_grant(AclKind::Token, &id);
             }
         }

@@ -65,8 +65,7 @@ impl State {
 
     /// The numbers of nodes, service instances, sessions and keys.
     pub fn counts(&self) -> [u64; 4] {
-        [TableId::Nodes, TableId::Services, TableId::Sessions, TableId::Keys]
-            .map(|table_id| self.table(table_id).len())
+        [TableId::Nodes, TableId::Services, TableId::Sessions, TableId::Keys].map(|table_id| self.table(table_id).len())
     }
 
     /// The index of the topic's last change.
@@ -102,9 +101,8 @@ impl State {
 
     /// The index of the last deletion under a prefix. It is at least `reaped_index`.
     pub fn tombstone_index(&self, prefix: &[u8]) -> u64 {
-        let indexes = [true, false].map(|is_tree| {
-            dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree))
-        });
+        let indexes = [true, false]
+            .map(|is_tree| dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree)));
         indexes[0].max(indexes[1]).max(self.reaped_index)
     }
 
@@ -140,11 +138,7 @@ impl State {
     }
 
     /// The entries under `prefix`, starting at `from`.
-    pub fn entries<'a>(
-        &'a self,
-        prefix: &'a [u8],
-        from: &[u8],
-    ) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
+    pub fn entries<'a>(&'a self, prefix: &'a [u8], from: &[u8]) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
         let records = self.table(TableId::Keys).ascend(Bound::Included(from.max(prefix)));
         records
             .take_while(move |(key, _)| key.starts_with(prefix))
@@ -159,9 +153,7 @@ impl State {
     ) -> impl Iterator<Item = (Vec<u8>, &'a [u8])> + use<'a> {
         let start = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
         let records = self.table(table_id).ascend(Bound::Included(&start));
-        records
-            .map(|(key, record)| (key.to_vec(), record))
-            .take_while(move |(key, _)| key.starts_with(&start))
+        records.map(|(key, record)| (key.to_vec(), record)).take_while(move |(key, _)| key.starts_with(&start))
     }
 
     pub fn node(&self, name: &str) -> Option<Node<'_>> {
@@ -227,11 +219,7 @@ impl State {
     }
 
     /// The checks of one service on a node, or the node's own checks if `service` is empty.
-    pub fn service_checks<'a>(
-        &'a self,
-        node: &str,
-        service: &str,
-    ) -> impl Iterator<Item = Check<'a>> + use<'a> {
+    pub fn service_checks<'a>(&'a self, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
         let node = node.to_string();
         self.scan_prefix(TableId::ChecksByService, &[&node, service]).filter_map(move |(found_key, _)| {
             let id = found_key.rsplit(|byte| *byte == 0).next()?;
@@ -267,8 +255,7 @@ impl State {
     pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
         let (table, template) = (self.table(TableId::QueryIndex), topic_key(b't', name));
         let mut prefixes = (1..=template.len()).rev().map(|end| &template[..end]);
-        let id =
-            table.get(&topic_key(b'n', name)).or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
+        let id = table.get(&topic_key(b'n', name)).or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
         let id = id.try_into().ok()?;
         Some((id, self.query(&id)?))
     }
@@ -279,8 +266,7 @@ impl State {
 
     /// The retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event<'_>> {
-        let records: Vec<_> =
-            self.table(TableId::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
+        let records: Vec<_> = self.table(TableId::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
         records.into_iter().filter_map(Event::open)
     }
 

@@ -41,8 +41,7 @@ impl Harness {
     }
 
     fn raise_level(&mut self, level: u16) {
-        let envelope =
-            Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+        let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
         let command = Command { envelope, payload: &level.to_le_bytes() };
         assert_eq!(
             self.machine.apply(&ApplyContext::default(), &command, false, &mut Effects::default()),
@@ -136,14 +135,11 @@ fn a_failed_condition_changes_nothing() {
     let cas = |index| Op::Key(Verb::Cas, b"a", Entry { modify: index, value: b"x", ..Entry::default() });
     assert!(!harness.write(&[cas(7)]) && harness.write(&[cas(0)]) && !harness.write(&[cas(0)]));
     let index = harness.state().entry(b"a").unwrap().modify;
-    let (flags, error) = harness.write_with_flags(
-        FLAG_TXN,
-        &[key_op(Verb::Set, "b", ""), cas(index + 1), key_op(Verb::Get, "c", "")],
-    );
+    let (flags, error) =
+        harness.write_with_flags(FLAG_TXN, &[key_op(Verb::Set, "b", ""), cas(index + 1), key_op(Verb::Get, "c", "")]);
     assert_eq!(flags, REJECTED);
     assert!(
-        error.contains("failed to set key \"a\", index is stale")
-            && error.contains("key \"c\" doesn't exist"),
+        error.contains("failed to set key \"a\", index is stale") && error.contains("key \"c\" doesn't exist"),
         "{error}"
     );
     assert!(harness.state().entry(b"b").is_none(), "earlier operations are rolled back");
@@ -156,13 +152,10 @@ fn lock_has_one_holder_and_lock_index_never_decreases() {
     assert!(harness.write(&[session_op(1, 0, 5 * SECOND)]) && harness.write(&[session_op(2, 0, 0)]));
     assert!(harness.write(&[lock_op(Verb::Lock, "a", 1)]) && !harness.write(&[lock_op(Verb::Lock, "a", 2)]));
     assert!(harness.write(&[key_op(Verb::Set, "a", "by anybody")]));
-    let lock_state = |harness: &Harness| {
-        harness.state().entry(b"a").map(|entry| (entry.lock_index, entry.session)).unwrap()
-    };
+    let lock_state =
+        |harness: &Harness| harness.state().entry(b"a").map(|entry| (entry.lock_index, entry.session)).unwrap();
     assert_eq!(lock_state(&harness), (1, Some([1; 16])));
-    assert!(
-        !harness.write(&[lock_op(Verb::Unlock, "a", 2)]) && harness.write(&[lock_op(Verb::Unlock, "a", 1)])
-    );
+    assert!(!harness.write(&[lock_op(Verb::Unlock, "a", 2)]) && harness.write(&[lock_op(Verb::Unlock, "a", 1)]));
     assert!(harness.write(&[lock_op(Verb::Lock, "a", 1)]));
     assert_eq!(lock_state(&harness).0, 2);
     harness.write(&[Op::DestroySession([1; 16])]);
@@ -228,8 +221,7 @@ fn dependent_records_are_removed_in_cascade() {
     assert_eq!(harness.state().instances("web").count(), 2);
     let mut checks = Vec::new();
     fields::FieldWriter::put_text(&mut checks, "c");
-    let bound_session =
-        |id: Id| Op::CreateSession(id, Session { node: "N1", checks: &checks, ..Session::default() });
+    let bound_session = |id: Id| Op::CreateSession(id, Session { node: "N1", checks: &checks, ..Session::default() });
     harness.write(&[bound_session([1; 16])]);
     harness.write(&[check_op("c", "w1", "critical")]);
     assert!(harness.state().session(&[1; 16]).is_none(), "its check is critical");
@@ -314,10 +306,7 @@ fn prefix_index_never_decreases() {
         harness.write(&[key_op(Verb::Set, &name, "1")]);
         harness.write(&[key_op(Verb::Delete, &name, "")]);
     }
-    assert!(
-        harness.state().tombstone_index(b"p/") >= deletion_index,
-        "it is forgotten, but not what it has done"
-    );
+    assert!(harness.state().tombstone_index(b"p/") >= deletion_index, "it is forgotten, but not what it has done");
     assert!(harness.state().table(TableId::Tombstones).len() <= 8193);
 }
 
@@ -406,11 +395,7 @@ fn only_results_from_the_owner_of_a_check_count() {
     let servers = ["s1", "s2", "s3"];
     for name in servers {
         let node = Node { name, address: "10.0.0.9", ..Node::default() };
-        harness.write(&[
-            Op::Node(Verb::Set, node),
-            Op::Service(Verb::Set, name, server),
-            Op::ServerAlive(name),
-        ]);
+        harness.write(&[Op::Node(Verb::Set, node), Op::Service(Verb::Set, name, server), Op::ServerAlive(name)]);
     }
     let probed_check = |id| Check { id, status: "passing", probe: "x", ..Check::default() };
     harness.write(&[
@@ -419,11 +404,7 @@ fn only_results_from_the_owner_of_a_check_count() {
     ]);
     harness.write(&[Op::Check(Verb::Set, "s2", probed_check("c"))]);
     let owners = |harness: &Harness, node: &str, check: &str| -> Vec<String> {
-        owners::owners(&harness.state().servers(), node, check)
-            .into_iter()
-            .flatten()
-            .map(str::to_owned)
-            .collect()
+        owners::owners(&harness.state().servers(), node, check).into_iter().flatten().map(str::to_owned).collect()
     };
     assert_eq!(owners(&harness, "s2", "c"), ["s2"], "its own server sees more");
     let owner = owners(&harness, "n1", "c").pop().unwrap();

@@ -225,10 +225,7 @@ impl AuthOp {
 
     fn changes_users(&self) -> bool {
         !self.is_public()
-            && !matches!(
-                self,
-                AuthOp::UserGet { .. } | AuthOp::UserList | AuthOp::RoleGet { .. } | AuthOp::RoleList
-            )
+            && !matches!(self, AuthOp::UserGet { .. } | AuthOp::UserList | AuthOp::RoleGet { .. } | AuthOp::RoleList)
     }
 
     /// Whether the operation is allowed without authentication: the status, and the steps of authentication itself.
@@ -278,15 +275,10 @@ impl Auth {
                 None => self.add_user(&name, &hash, roles),
             }
         }
-        self.roles =
-            snapshot.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
+        self.roles = snapshot.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
         let secret = if self.is_enabled() { self.settings.secret } else { secret };
-        self.settings = Settings {
-            enabled: snapshot.enabled,
-            revision: snapshot.revision.max(1),
-            secret,
-            ..self.settings
-        };
+        self.settings =
+            Settings { enabled: snapshot.enabled, revision: snapshot.revision.max(1), secret, ..self.settings };
         self.rebuild_permissions();
         Ok(())
     }
@@ -347,21 +339,14 @@ impl Auth {
         let user = u32::from_str_radix(user, 16).ok()?;
         let time = Nanos(u64::from_str_radix(time, 16).ok()?);
         // Compare the HMACs of the expected and the given token, so that timing reveals nothing about the expected token.
-        let is_valid =
-            self.sign(&self.issue_token(user, time)) == self.sign(token) && now.since(time) < TOKEN_TTL;
+        let is_valid = self.sign(&self.issue_token(user, time)) == self.sign(token) && now.since(time) < TOKEN_TTL;
         (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(time)))
     }
 }
 
 impl Kv {
     /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches must be checked again.
-    pub(super) fn apply_auth(
-        &mut self,
-        user: u32,
-        payload: &[u8],
-        now: Nanos,
-        effects: &mut Effects,
-    ) -> bool {
+    pub(super) fn apply_auth(&mut self, user: u32, payload: &[u8], now: Nanos, effects: &mut Effects) -> bool {
         let out = &mut effects.reply;
         let old_revision = self.auth.settings.revision;
         let was_enabled = self.auth.is_enabled();
@@ -375,8 +360,7 @@ impl Kv {
             out.truncate(start + reply::HEADER_BYTES);
         }
         reply::finish(out, start, status, 0, self.store.revision);
-        let has_changed =
-            self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
+        let has_changed = self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
         // A change recomputes the merged permissions. A listing costs about one record visit per 16 bytes of reply.
         let records = (self.auth.users.len() + out.len()) / 16;
         effects.work = if has_changed { work::TURN_BUDGET } else { records * work::RECORD_COST };
@@ -451,8 +435,7 @@ impl Kv {
                     return Err(Status::BadAuth);
                 }
                 let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
-                let index =
-                    user.roles.iter().position(|existing| *existing == role).ok_or(Status::RoleNotGranted)?;
+                let index = user.roles.iter().position(|existing| *existing == role).ok_or(Status::RoleNotGranted)?;
                 user.roles.remove(index);
             }
             AuthOp::UserGet { name } => {
@@ -481,9 +464,8 @@ impl Kv {
                     return Err(Status::BadAuth);
                 }
                 let role = auth.roles.get_mut(&name).ok_or(Status::RoleNotFound)?;
-                let compare = |existing: &Permission| {
-                    (&existing.key, &existing.end).cmp(&(&permission.key, &permission.end))
-                };
+                let compare =
+                    |existing: &Permission| (&existing.key, &existing.end).cmp(&(&permission.key, &permission.end));
                 match role.permissions.binary_search_by(compare) {
                     Ok(index) if role.permissions[index] == permission => return Ok(()),
                     Ok(index) => role.permissions[index] = permission,
@@ -492,10 +474,8 @@ impl Kv {
             }
             AuthOp::RoleRevoke { name, key, end } => {
                 let role = auth.roles.get_mut(&name).ok_or(Status::RoleNotFound)?;
-                let existing = role
-                    .permissions
-                    .iter()
-                    .position(|existing| (&existing.key, &existing.end) == (&key, &end));
+                let existing =
+                    role.permissions.iter().position(|existing| (&existing.key, &existing.end) == (&key, &end));
                 role.permissions.remove(existing.ok_or(Status::PermissionNotGranted)?);
             }
             AuthOp::RoleGet { name } => {
@@ -527,8 +507,7 @@ impl Kv {
 
     /// Updates the table and the merged permissions after a change.
     fn store_auth_change(&mut self, scope: Scope) {
-        let (Auth { settings, users, roles, permissions }, table) =
-            (&mut self.auth, &mut self.store.tables[META]);
+        let (Auth { settings, users, roles, permissions }, table) = (&mut self.auth, &mut self.store.tables[META]);
         match scope {
             Scope::User { name, old_id } => {
                 permissions.remove(&old_id);

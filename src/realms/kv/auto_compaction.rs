@@ -77,8 +77,7 @@ impl AutoCompactor {
             if self.samples.len() as u64 > max_samples {
                 self.samples.pop_front();
             }
-            (self.sampled_at, self.next_sample_at) =
-                (self.next_sample_at, self.next_sample_at.plus(Nanos(interval)));
+            (self.sampled_at, self.next_sample_at) = (self.next_sample_at, self.next_sample_at.plus(Nanos(interval)));
         }
     }
 

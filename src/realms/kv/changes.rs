@@ -121,12 +121,7 @@ impl ReadView {
     }
 
     /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
-    pub fn walk(
-        &self,
-        cursor: &mut HistoryCursor,
-        visits: &mut usize,
-        visitor: impl FnMut(&KeyChange<'_>),
-    ) -> bool {
+    pub fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> bool {
         *visits = self.visit_budget(*visits);
         self.with_store(|store| store.walk(cursor, visits, visitor))
     }
@@ -141,12 +136,7 @@ impl ReadView {
 }
 
 impl Store {
-    fn walk(
-        &self,
-        cursor: &mut HistoryCursor,
-        visits: &mut usize,
-        mut visitor: impl FnMut(&KeyChange<'_>),
-    ) -> bool {
+    fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, mut visitor: impl FnMut(&KeyChange<'_>)) -> bool {
         let initial_budget = *visits;
         while !self.should_yield(*visits, initial_budget) {
             match std::mem::take(&mut cursor.phase) {
@@ -166,8 +156,7 @@ impl Store {
                         *visits -= 1;
                         let (change, version) = split_record(record);
                         if version.is_live() && version.mod_revision() <= self.compacted {
-                            let location =
-                                Location::Table { offset: cursor.keys.len(), length: key.len() as u16 };
+                            let location = Location::Table { offset: cursor.keys.len(), length: key.len() as u16 };
                             cursor.add_base_version(version, change, location);
                             cursor.keys.extend_from_slice(&key);
                         }
@@ -176,14 +165,12 @@ impl Store {
                 Phase::LinkChanges(mut position) => {
                     for entry in self.history.iter_from(position).take(*visits) {
                         cursor.next_distances.push(0);
-                        if let Some(predecessor) = entry
-                            .previous
-                            .and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
+                        if let Some(predecessor) =
+                            entry.previous.and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
                         {
                             cursor.next_distances[predecessor as usize] =
                                 (entry.number - cursor.first_change - predecessor) as u32;
-                        } else if let Some((version, change)) =
-                            Change::parse(entry).previous().zip(entry.previous)
+                        } else if let Some((version, change)) = Change::parse(entry).previous().zip(entry.previous)
                             && !cursor.skip_base
                         {
                             cursor.add_base_version(version, change, Location::History(entry.number));
@@ -191,11 +178,8 @@ impl Store {
                         position = entry.number + 1;
                         *visits -= 1;
                     }
-                    cursor.phase = if position >= self.history.end() {
-                        Phase::EmitBase(0)
-                    } else {
-                        Phase::LinkChanges(position)
-                    };
+                    cursor.phase =
+                        if position >= self.history.end() { Phase::EmitBase(0) } else { Phase::LinkChanges(position) };
                 }
                 Phase::EmitBase(position) => {
                     cursor.sort_one();
@@ -211,11 +195,11 @@ impl Store {
                             let key = &cursor.keys[position..position + usize::from(length)];
                             self.get_at(key, LATEST).map(|version| (version.record(key), None))
                         }
-                        Location::History(number) => {
-                            self.history.entry(number).map(Change::parse).and_then(|next| {
-                                Some((next.previous()?.record(next.key), Some(next.revision)))
-                            })
-                        }
+                        Location::History(number) => self
+                            .history
+                            .entry(number)
+                            .map(Change::parse)
+                            .and_then(|next| Some((next.previous()?.record(next.key), Some(next.revision)))),
                     };
                     if let Some((record, replaced_at)) = base_record {
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
@@ -229,13 +213,9 @@ impl Store {
                         return true; // The change belongs to an unfinished command.
                     }
                     let prior = position.checked_sub(1).and_then(|prior| self.history.entry(prior));
-                    let is_same_revision =
-                        prior.is_some_and(|prior| Change::parse(prior).revision == change.revision);
-                    let first_change = if is_same_revision && position > cursor.first_change {
-                        first_change
-                    } else {
-                        position
-                    };
+                    let is_same_revision = prior.is_some_and(|prior| Change::parse(prior).revision == change.revision);
+                    let first_change =
+                        if is_same_revision && position > cursor.first_change { first_change } else { position };
                     cursor.phase = Phase::EmitChanges(position + 1, first_change);
                     *visits -= 1;
                     let revision = (change.revision, (position - first_change) as u32);
@@ -243,24 +223,17 @@ impl Store {
                     let previous = change.previous().map(|prior| prior.record(key));
                     if change.is_deletion {
                         let record = Record { mod_revision: revision.0, ..Record::from_key(key) };
-                        visitor(&KeyChange {
-                            revision,
-                            is_deletion: true,
-                            record,
-                            previous,
-                            replaced_at: None,
-                        });
+                        visitor(&KeyChange { revision, is_deletion: true, record, previous, replaced_at: None });
                         continue;
                     }
-                    let (new_version, replaced_at) = match cursor.next_distances
-                        [(position - cursor.first_change) as usize]
-                    {
-                        0 => (self.tables[KEYS].get(key).map(|record| self.parse_version(record)), None),
-                        distance => {
-                            let next = self.history.entry(position + u64::from(distance)).map(Change::parse);
-                            (next.and_then(|next| next.previous()), next.map(|next| next.revision))
-                        }
-                    };
+                    let (new_version, replaced_at) =
+                        match cursor.next_distances[(position - cursor.first_change) as usize] {
+                            0 => (self.tables[KEYS].get(key).map(|record| self.parse_version(record)), None),
+                            distance => {
+                                let next = self.history.entry(position + u64::from(distance)).map(Change::parse);
+                                (next.and_then(|next| next.previous()), next.map(|next| next.revision))
+                            }
+                        };
                     if let Some(record) = new_version.map(|version| version.record(key)) {
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
                         visitor(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });

@@ -41,11 +41,7 @@ impl Kv {
         effects.work = work::TURN_BUDGET;
         let store = &mut self.store;
         let first_keys = |table: usize| -> Vec<Vec<u8>> {
-            store.tables[table]
-                .ascend(Bound::Unbounded)
-                .take(DELETES_PER_TURN)
-                .map(|(key, _)| key.to_vec())
-                .collect()
+            store.tables[table].ascend(Bound::Unbounded).take(DELETES_PER_TURN).map(|(key, _)| key.to_vec()).collect()
         };
         let [attached, leases] = [LEASE_KEYS, LEASES].map(first_keys);
         let had_keys = !store.tables[KEYS].is_empty();
@@ -113,8 +109,7 @@ impl Kv {
                 || position.1 > 0 && (revision, sub_revision) == (position.0 + 2, 0);
             position = (revision.saturating_sub(1), sub_revision + 1);
         }
-        is_gapless &=
-            complete_revision == position.0 || position.1 > 0 && complete_revision == position.0 + 1;
+        is_gapless &= complete_revision == position.0 || position.1 > 0 && complete_revision == position.0 + 1;
         if !is_gapless && !planted::is(Bug::FollowOverGap) {
             return Err(Status::Stale);
         }
@@ -144,8 +139,7 @@ impl Kv {
             };
             execution.sub_revision = sub_revision + 1;
             if !is_consistent {
-                let failure =
-                    Some(format!("revision {revision} does not continue the copy's version of its key"));
+                let failure = Some(format!("revision {revision} does not continue the copy's version of its key"));
                 self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
             }
         }

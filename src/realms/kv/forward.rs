@@ -28,12 +28,7 @@ pub struct ForwardedRequest<'a> {
 impl<'a> ForwardedRequest<'a> {
     pub fn parse(body: &'a [u8]) -> Option<ForwardedRequest<'a>> {
         let (&[kind, is_auth_enabled, user @ ..], payload) = body.split_first_chunk::<6>()?;
-        Some(ForwardedRequest {
-            kind,
-            is_auth_enabled: is_auth_enabled != 0,
-            user: u32::from_le_bytes(user),
-            payload,
-        })
+        Some(ForwardedRequest { kind, is_auth_enabled: is_auth_enabled != 0, user: u32::from_le_bytes(user), payload })
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -54,12 +49,7 @@ impl Kv {
     pub(super) fn reject_command(&self, command: &Command<'_>, status: Status, effects: &mut Effects) {
         let envelope = &command.envelope;
         match status == Status::Moved && envelope.session == 0 && effects.needs_reply() {
-            true => self.write_forward_reply(
-                envelope.kind,
-                envelope.principal,
-                command.payload,
-                &mut effects.reply,
-            ),
+            true => self.write_forward_reply(envelope.kind, envelope.principal, command.payload, &mut effects.reply),
             false => reply::write_status(&mut effects.reply, status, self.store.revision),
         }
     }
@@ -67,18 +57,12 @@ impl Kv {
     /// Writes a forward reply and returns true if the source system must serve the query. That applies to linearizable queries
     /// and to queries for a lease's remaining time.
     #[inline]
-    pub fn try_forward_query(
-        &self,
-        user: u32,
-        is_linearizable: bool,
-        query: &[u8],
-        out: &mut Vec<u8>,
-    ) -> bool {
+    pub fn try_forward_query(&self, user: u32, is_linearizable: bool, query: &[u8], out: &mut Vec<u8>) -> bool {
         if !self.move_state.is_following() || user == INTERNAL_USER || planted::is(Bug::ReadTheCopy) {
             return false;
         }
-        let should_forward = is_linearizable
-            || matches!(Query::open(query), Some(ArchivedQuery::Lease { lease, .. }) if *lease != 0);
+        let should_forward =
+            is_linearizable || matches!(Query::open(query), Some(ArchivedQuery::Lease { lease, .. }) if *lease != 0);
         if should_forward {
             self.write_forward_reply(QUERY, user, query, out);
         }

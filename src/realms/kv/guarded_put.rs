@@ -9,8 +9,8 @@ use quorate_state::Command;
 
 use super::execution::Execution;
 use super::ops::{
-    ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, CompareOp, Node, Op,
-    Put, PutRef, Range, Step, Target, Txn, reply_flag,
+    ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, CompareOp, Node, Op, Put,
+    PutRef, Range, Step, Target, Txn, reply_flag,
 };
 use super::store::LATEST;
 use super::{Kv, VISITS_PER_TURN};
@@ -78,9 +78,8 @@ impl<'a> GuardedPut<'a> {
     /// Returns `None` if the payload is malformed.
     pub fn parse(payload: &'a [u8]) -> Option<GuardedPut<'a>> {
         let (header, body) = payload.split_first_chunk::<HEADER_BYTES>()?;
-        let read_u64 = |offset: usize| {
-            header[offset..].first_chunk().map_or(0, |read_u64| u64::from_le_bytes(*read_u64))
-        };
+        let read_u64 =
+            |offset: usize| header[offset..].first_chunk().map_or(0, |read_u64| u64::from_le_bytes(*read_u64));
         let flags = u16::from_le_bytes([header[16], header[17]]);
         let (key, value) = body.split_at_checked((read_u64(16) >> 32) as usize)?;
         let put = PutRef { key, value, lease: read_u64(8), flags };
@@ -128,8 +127,7 @@ impl Kv {
         request.put.check()?;
         self.admit_put(&request.put)?;
         let key = request.put.key;
-        let mod_revision =
-            self.store.get_at(key, self.compare_revision()).map_or(0, |version| version.mod_revision());
+        let mod_revision = self.store.get_at(key, self.compare_revision()).map_or(0, |version| version.mod_revision());
         let succeeded = mod_revision == request.revision;
         if succeeded {
             self.check_put(&request.put)?;

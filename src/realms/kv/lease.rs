@@ -73,21 +73,15 @@ impl Kv {
             let mut exec = self.begin_execution();
             exec.open_replies.push((reply::begin(reply), true));
             if status == Status::Moved {
-                ForwardedRequest {
-                    kind: ops::RENEW,
-                    is_auth_enabled: self.auth.is_enabled(),
-                    user: 0,
-                    payload: &[],
-                }
-                .write(reply);
+                ForwardedRequest { kind: ops::RENEW, is_auth_enabled: self.auth.is_enabled(), user: 0, payload: &[] }
+                    .write(reply);
             }
             exec
         });
         let mut visits = VISITS_PER_TURN;
         for renewal in payload.as_chunks::<16>().0.iter().skip(exec.op_index) {
-            let [lease, user] = [0, 8].map(|offset| {
-                u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes"))
-            });
+            let [lease, user] =
+                [0, 8].map(|offset| u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes")));
             let authorization = self.authorize_renew(user as u32, lease, &mut exec.leases, &mut visits);
             if authorization == Ok(Progress::Pending) {
                 self.execution = Some(exec);
@@ -97,9 +91,7 @@ impl Kv {
             exec.leases.clear();
             if status == Status::Moved {
                 reply.extend(
-                    [lease, if authorization.is_ok() { 0 } else { ops::DENIED }]
-                        .map(u64::to_le_bytes)
-                        .as_flattened(),
+                    [lease, if authorization.is_ok() { 0 } else { ops::DENIED }].map(u64::to_le_bytes).as_flattened(),
                 );
                 continue;
             }
@@ -171,11 +163,7 @@ impl Kv {
         let ttl_s = ttl_s.max(TTL_S_MIN);
         let lease = if lease == 0 { self.next_lease_id() } else { lease };
         LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
-        self.timers.set(
-            lease,
-            ttl_nanos(if planted::is(Bug::LeaseAsAsked) { requested_ttl_s } else { ttl_s }),
-            now,
-        );
+        self.timers.set(lease, ttl_nanos(if planted::is(Bug::LeaseAsAsked) { requested_ttl_s } else { ttl_s }), now);
         self.store.activity.on_grant(ttl_s);
         Ok((lease, ttl_s))
     }

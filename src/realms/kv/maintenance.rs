@@ -237,8 +237,7 @@ impl Kv {
         }
         // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them.
         let can_shrink = self.store.compacted < self.store.revision || self.level < CHECKPOINT_LEVEL;
-        let is_over_budget =
-            retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
+        let is_over_budget = retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
             return Err(Status::NoSpace);
         }

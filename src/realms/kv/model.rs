@@ -93,14 +93,9 @@ impl Model {
                 version: previous.as_ref().map_or(1, |record| record.version + 1),
                 lease,
             },
-            None => ModelRecord {
-                key: key.into(),
-                value: vec![],
-                mod_revision,
-                create_revision: 0,
-                version: 0,
-                lease: 0,
-            },
+            None => {
+                ModelRecord { key: key.into(), value: vec![], mod_revision, create_revision: 0, version: 0, lease: 0 }
+            }
         };
         if value.is_some() || previous.is_some() {
             let record = Rc::new(record);
@@ -168,10 +163,7 @@ impl Model {
                     let first_retained =
                         versions.iter().rposition(|record| record.mod_revision <= *revision).unwrap_or(0);
                     versions.drain(..first_retained);
-                    if versions
-                        .first()
-                        .is_some_and(|record| record.version == 0 && record.mod_revision < *revision)
-                    {
+                    if versions.first().is_some_and(|record| record.version == 0 && record.mod_revision < *revision) {
                         versions.remove(0);
                     }
                 }
@@ -190,11 +182,7 @@ impl Model {
             return Err(Status::LeaseNotFound);
         }
         let needs_existing = put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0;
-        if needs_existing && self.get_at(&put.key, u64::MAX).is_none() {
-            Err(Status::KeyNotFound)
-        } else {
-            Ok(())
-        }
+        if needs_existing && self.get_at(&put.key, u64::MAX).is_none() { Err(Status::KeyNotFound) } else { Ok(()) }
     }
 
     fn put(&mut self, put: &Put) -> OpResult {
@@ -234,9 +222,7 @@ impl Model {
         let count = records.len() as u64;
         let upper_limit = |max: u64| if max == 0 { u64::MAX } else { max };
         records.retain(|record| (range.min_mod..=upper_limit(range.max_mod)).contains(&record.mod_revision));
-        records.retain(|record| {
-            (range.min_create..=upper_limit(range.max_create)).contains(&record.create_revision)
-        });
+        records.retain(|record| (range.min_create..=upper_limit(range.max_create)).contains(&record.create_revision));
         match range.sort {
             Sort::Key => {}
             Sort::Version => records.sort_by_key(|record| record.version),
@@ -255,9 +241,9 @@ impl Model {
             records.truncate(range.limit as usize);
         }
         if range.flags & flag::KEYS_ONLY != 0 {
-            records.iter_mut().for_each(|record| {
-                *record = Rc::new(ModelRecord { value: vec![], ..ModelRecord::clone(record) })
-            });
+            records
+                .iter_mut()
+                .for_each(|record| *record = Rc::new(ModelRecord { value: vec![], ..ModelRecord::clone(record) }));
         }
         OpResult::Range { count, records, more, is_complete: true }
     }
@@ -285,12 +271,7 @@ impl Model {
     }
 
     /// Chooses and validates the branch of each node, against the state before the transaction.
-    fn choose_branches(
-        &self,
-        txn: &Txn,
-        index: usize,
-        branches: &mut Vec<(usize, bool)>,
-    ) -> Result<(), Status> {
+    fn choose_branches(&self, txn: &Txn, index: usize, branches: &mut Vec<(usize, bool)>) -> Result<(), Status> {
         let node = &txn.nodes[index];
         let succeeded = node.compares.iter().all(|compare| self.evaluate_compare(compare));
         branches.push((index, succeeded));

@@ -263,8 +263,7 @@ impl Kv {
         {
             return next;
         }
-        self.move_state.close_reason =
-            Some("the old cluster lagged by more history than this cluster can keep".into());
+        self.move_state.close_reason = Some("the old cluster lagged by more history than this cluster can keep".into());
         self.store_move_state();
         compacted
     }
@@ -293,23 +292,12 @@ impl Kv {
         out.clear();
         let start = reply::begin(out);
         out.extend_from_slice(&rkyv::to_bytes::<Failure>(&self.move_state).expect("an archive in memory"));
-        reply::finish(
-            out,
-            start,
-            result.err().unwrap_or(Status::Ok),
-            result.unwrap_or(0),
-            self.store.revision,
-        );
+        reply::finish(out, start, result.err().unwrap_or(Status::Ok), result.unwrap_or(0), self.store.revision);
     }
 
     /// Returns the flags of the reply. Fails with `Stale` if the command is invalid in the current phase or at the current
     /// revision.
-    fn execute_move(
-        &mut self,
-        ctx: &ApplyContext,
-        command: MoveOp,
-        effects: &mut Effects,
-    ) -> Result<u16, Status> {
+    fn execute_move(&mut self, ctx: &ApplyContext, command: MoveOp, effects: &mut Effects) -> Result<u16, Status> {
         use Phase::{Fencing, Following, Leading, Loading, Returning};
         let is_unused = self.store.revision == 1 && !self.auth.is_enabled();
         let is_current = |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
@@ -317,9 +305,7 @@ impl Kv {
             (_, MoveOp::Claim) => self.move_state.owner += 1,
             (_, MoveOp::GetState) => {}
             (Phase::None, MoveOp::Start { .. }) if !is_unused => return Err(Status::Stale),
-            (Phase::None | Loading | Following, MoveOp::Start { cluster_id })
-                if !self.move_state.is_sealed =>
-            {
+            (Phase::None | Loading | Following, MoveOp::Start { cluster_id }) if !self.move_state.is_sealed => {
                 let state = &mut self.move_state;
                 (state.phase, state.cluster_id, state.verification) = (Loading, cluster_id, None);
                 state.loads += 1;
@@ -334,15 +320,9 @@ impl Kv {
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
                 self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
             }
-            (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => {
-                self.copy_leases(&leases, ctx.ticks, effects)
-            }
-            (Loading | Following, MoveOp::SetAuth { users, secret }) => {
-                self.copy_users(users, secret, effects)?
-            }
-            (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => {
-                self.compact(revision)?
-            }
+            (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => self.copy_leases(&leases, ctx.ticks, effects),
+            (Loading | Following, MoveOp::SetAuth { users, secret }) => self.copy_users(users, secret, effects)?,
+            (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => self.compact(revision)?,
             (Following, MoveOp::Prepare { password, creates_root }) if !self.move_state.is_sealed => {
                 let state = &mut self.move_state;
                 (state.is_sealed, state.password, state.created_root) = (true, password, creates_root);
@@ -370,17 +350,14 @@ impl Kv {
                 self.move_state.close_reason.get_or_insert(reason);
                 self.is_freeing = true;
             }
-            (Leading, MoveOp::Return)
-                if self.move_state.is_sealed && self.move_state.is_reverse_replicating() =>
-            {
+            (Leading, MoveOp::Return) if self.move_state.is_sealed && self.move_state.is_reverse_replicating() => {
                 self.move_state.phase = Returning
             }
             (Returning, MoveOp::HandBack { revision })
                 if (is_current(revision) || planted::is(Bug::WriteWhileReturning))
                     && self.move_state.is_reverse_replicating() =>
             {
-                (self.move_state.phase, self.move_state.verification, self.is_freeing) =
-                    (Following, None, true);
+                (self.move_state.phase, self.move_state.verification, self.is_freeing) = (Following, None, true);
             }
             (Following, MoveOp::Unsealed) => {
                 (self.move_state.is_sealed, self.move_state.password) = (false, String::new())
@@ -393,8 +370,7 @@ impl Kv {
             }
             (Loading | Following | Leading, MoveOp::Finish) if self.move_state.partial_changes == 0 => {
                 let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
-                self.move_state =
-                    MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
+                self.move_state = MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
                 self.store.tables[META].remove(COMPARISON_KEY);
                 self.is_freeing = true;
                 self.take_over(Phase::None, ctx.ticks);
@@ -430,8 +406,7 @@ impl Kv {
         total.mismatches += comparison.mismatches;
         total.differences.extend(comparison.differences);
         total.differences.drain(..total.differences.len().saturating_sub(DIFFERENCES_MAX));
-        self.store.tables[META]
-            .put(COMPARISON_KEY, &rkyv::to_bytes::<Failure>(&total).expect("an archive in memory"));
+        self.store.tables[META].put(COMPARISON_KEY, &rkyv::to_bytes::<Failure>(&total).expect("an archive in memory"));
         self.move_state.version += 1;
     }
 }

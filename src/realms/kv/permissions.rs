@@ -7,9 +7,7 @@ use quorate_base::planted::{self, Bug};
 use super::auth::{INTERNAL_USER, Permission};
 use super::lease::attachment_key;
 use super::move_state::Phase;
-use super::ops::{
-    self, ArchivedDelete, ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTxn, PutRef, Query, flag,
-};
+use super::ops::{self, ArchivedDelete, ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTxn, PutRef, Query, flag};
 use super::store::{LEASE_KEYS, LEASES};
 use super::{Kv, VISITS_PER_TURN};
 use crate::Progress;
@@ -56,8 +54,7 @@ fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
         },
     );
     ranges.retain(|(start, stop)| {
-        let is_disjoint =
-            stop.as_ref().is_some_and(|stop| *stop < from) || end.as_ref().is_some_and(|end| start > end);
+        let is_disjoint = stop.as_ref().is_some_and(|stop| *stop < from) || end.as_ref().is_some_and(|end| start > end);
         if !is_disjoint {
             from = from.clone().min(start.clone());
             end = end.take().and_then(|end| stop.clone().map(|stop| end.max(stop)));
@@ -95,11 +92,7 @@ fn authorize_delete(permissions: &UserPermissions, delete: &ArchivedDelete) -> R
     require(!needs_read || covers(&permissions.read, &delete.key, &delete.end))
 }
 
-fn authorize_put(
-    permissions: &UserPermissions,
-    put: &PutRef<'_>,
-    leases: &mut LeaseChecks,
-) -> Result<(), Status> {
+fn authorize_put(permissions: &UserPermissions, put: &PutRef<'_>, leases: &mut LeaseChecks) -> Result<(), Status> {
     require(covers(&permissions.write, put.key, &[]))?;
     require(put.flags & flag::PREV_KV == 0 || covers(&permissions.read, put.key, &[]))?;
     leases.add(put.lease);
@@ -107,11 +100,7 @@ fn authorize_put(
 }
 
 /// Checks both branches, regardless of the outcome of the compares.
-fn authorize_txn(
-    permissions: &UserPermissions,
-    txn: &ArchivedTxn,
-    leases: &mut LeaseChecks,
-) -> Result<(), Status> {
+fn authorize_txn(permissions: &UserPermissions, txn: &ArchivedTxn, leases: &mut LeaseChecks) -> Result<(), Status> {
     for node in txn.nodes.iter() {
         for compare in node.compares.iter() {
             require(covers(&permissions.read, &compare.key, &compare.end))?;
@@ -160,9 +149,7 @@ impl Kv {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(None);
         }
-        self.auth
-            .permissions(user)
-            .map(|permissions| Some(permissions).filter(|permissions| !permissions.is_root))
+        self.auth.permissions(user).map(|permissions| Some(permissions).filter(|permissions| !permissions.is_root))
     }
 
     /// Checks that `user` may execute `op`. Returns `Pending` if the check needs another turn.
@@ -232,11 +219,9 @@ impl Kv {
     ) -> Result<Progress, Status> {
         while let Some(lease) = leases.pending.pop_if(|_| planted::is(Bug::LeaseCheckPerPut)) {
             let start = lease.to_be_bytes();
-            let keys =
-                self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start)).map(|(key, _)| key.to_vec());
+            let keys = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start)).map(|(key, _)| key.to_vec());
             require(
-                keys.take_while(|key| key.starts_with(&start))
-                    .all(|key| covers(&permissions.write, &key[8..], &[])),
+                keys.take_while(|key| key.starts_with(&start)).all(|key| covers(&permissions.write, &key[8..], &[])),
             )?;
         }
         if !leases.is_collected {
@@ -245,9 +230,7 @@ impl Kv {
             leases.pending.dedup();
         }
         while let Some(&lease) = leases.pending.last() {
-            if self.check_lease_keys(&permissions.write, lease, &mut leases.resume_key, visits)?
-                == Progress::Pending
-            {
+            if self.check_lease_keys(&permissions.write, lease, &mut leases.resume_key, visits)? == Progress::Pending {
                 return Ok(Progress::Pending);
             }
             leases.pending.pop();
@@ -267,8 +250,7 @@ impl Kv {
     ) -> Result<Progress, Status> {
         while *visits > 0 {
             *visits -= 1;
-            let next =
-                self.store.tables[LEASE_KEYS].ascend(Bound::Included(&attachment_key(lease, from))).next();
+            let next = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&attachment_key(lease, from))).next();
             let Some((key, _)) = next.filter(|(key, _)| key.starts_with(&lease.to_be_bytes())) else {
                 return Ok(Progress::Done);
             };
@@ -284,17 +266,14 @@ impl Kv {
 
     /// Listing leases requires read permission for all their keys. Each page of the list is checked separately.
     fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visited: &mut usize) -> bool {
-        let leases =
-            self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
+        let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
-        planted::is(Bug::ListAllLeases)
-            || ids.all(|lease| self.can_read_lease_keys(permissions, lease, visited))
+        planted::is(Bug::ListAllLeases) || ids.all(|lease| self.can_read_lease_keys(permissions, lease, visited))
     }
 
     fn can_read_lease_keys(&self, permissions: &UserPermissions, lease: u64, visited: &mut usize) -> bool {
         let mut remaining = usize::MAX;
-        let allowed =
-            self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining).is_ok();
+        let allowed = self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining).is_ok();
         *visited += usize::MAX - remaining;
         allowed
     }
@@ -319,9 +298,7 @@ impl Kv {
                 Some(ArchivedQuery::Lease { lease, keys, .. }) => {
                     !keys || self.can_read_lease_keys(permissions, lease.to_native(), visited)
                 }
-                Some(ArchivedQuery::Leases { after }) => {
-                    self.can_list_leases(permissions, after.to_native(), visited)
-                }
+                Some(ArchivedQuery::Leases { after }) => self.can_list_leases(permissions, after.to_native(), visited),
                 _ => true,
             };
         require(allowed)

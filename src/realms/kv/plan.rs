@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 use super::execution::PlanItem;
 use super::ops::{
-    ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX,
-    flag,
+    ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX, flag,
 };
 use super::store::{KEYS, LATEST, Version};
 use super::{Kv, VISITS_PER_TURN};
@@ -104,9 +103,7 @@ impl Kv {
         for (index, step) in branch.iter().enumerate() {
             match step {
                 ArchivedStep::Node(next) => {
-                    if self.plan_node(txn, next.to_native() as usize, plan, compare_index)?
-                        == Progress::Pending
-                    {
+                    if self.plan_node(txn, next.to_native() as usize, plan, compare_index)? == Progress::Pending {
                         return Ok(Progress::Pending);
                     }
                 }
@@ -142,9 +139,7 @@ impl Kv {
             };
             match &compare.target {
                 ArchivedTarget::Version(n) => compare_number(|version| version.version(), n.to_native()),
-                ArchivedTarget::Create(n) => {
-                    compare_number(|version| version.create_revision(), n.to_native())
-                }
+                ArchivedTarget::Create(n) => compare_number(|version| version.create_revision(), n.to_native()),
                 ArchivedTarget::Mod(n) => compare_number(|version| version.mod_revision(), n.to_native()),
                 ArchivedTarget::Lease(n) if self.level > 1 => {
                     let actual = version.as_ref().map_or(0, Version::lease) as i64;

@@ -38,8 +38,7 @@ impl Kv {
             }
             _ if !self.auth.is_enabled() => Ok(()),
             ops::MAINTAIN => {
-                let request =
-                    rkyv::from_bytes::<MaintenanceOp, Failure>(payload).map_err(|_| Status::Malformed)?;
+                let request = rkyv::from_bytes::<MaintenanceOp, Failure>(payload).map_err(|_| Status::Malformed)?;
                 self.authorize_maintenance(user, &request)
             }
             ops::RENEW => {
@@ -49,9 +48,10 @@ impl Kv {
             _ if payload.is_empty() => self.auth.permissions(user).map(drop),
             _ => {
                 let write = Write::open(payload).ok_or(Status::Malformed)?;
-                write.ops.iter().try_for_each(|op| {
-                    self.authorize(user, op, &mut LeaseChecks::default(), &mut budget).map(drop)
-                })
+                write
+                    .ops
+                    .iter()
+                    .try_for_each(|op| self.authorize(user, op, &mut LeaseChecks::default(), &mut budget).map(drop))
             }
         };
         query_budget.spend(VISITS_PER_TURN - budget, 0);

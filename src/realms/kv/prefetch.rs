@@ -12,8 +12,7 @@ use super::lease::attachment_key;
 use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
-    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query, TXN_STEPS_MAX, Write,
-    flag,
+    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query, TXN_STEPS_MAX, Write, flag,
 };
 use super::permissions::LeaseChecks;
 use super::store::{KEYS, LEASE_KEYS};
@@ -47,10 +46,8 @@ impl Prefetcher<'_> {
         if end.is_empty() {
             return self.add_key(from);
         }
-        let (range, granted) = (
-            ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse },
-            self.take_budget(records),
-        );
+        let (range, granted) =
+            (ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse }, self.take_budget(records));
         self.budget += granted.saturating_sub(self.prefetcher.add_range(range, granted));
         range.end.into_iter().chain([from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
     }
@@ -85,9 +82,7 @@ impl Prefetcher<'_> {
     fn add_lease_keys(&mut self, lease: u64, from: &[u8], max_keys: usize) {
         let (start, first, kv) = (lease.to_be_bytes(), attachment_key(lease, from), self.kv);
         let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&first));
-        for (key, _) in
-            entries.take_while(|(key, _)| key.starts_with(&start)).take(self.take_budget(max_keys))
-        {
+        for (key, _) in entries.take_while(|(key, _)| key.starts_with(&start)).take(self.take_budget(max_keys)) {
             self.add_key(&key.to_vec()[start.len()..]);
         }
     }
@@ -103,9 +98,7 @@ impl Prefetcher<'_> {
 
     fn add_op(&mut self, user: u32, op: &ArchivedOp, next: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
-        if self.prefetcher.is_full()
-            || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err()
-        {
+        if self.prefetcher.is_full() || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err() {
             return;
         }
         match op {
@@ -159,15 +152,10 @@ impl Kv {
         if range.end.is_empty() || range.sort != ArchivedSort::Key {
             return VISITS_PER_TURN;
         }
-        let (limit, reverse) =
-            (range.limit.to_native() as usize, range.flags.to_native() & flag::DESCEND != 0);
-        let records =
-            if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
-        let range =
-            ScanRange { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), reverse };
-        self.store.tables[KEYS]
-            .record_limit(range, records)
-            .map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
+        let (limit, reverse) = (range.limit.to_native() as usize, range.flags.to_native() & flag::DESCEND != 0);
+        let records = if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
+        let range = ScanRange { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), reverse };
+        self.store.tables[KEYS].record_limit(range, records).map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
     }
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
@@ -180,15 +168,12 @@ impl Kv {
         };
         let (payload, user) = (command.payload, command.envelope.principal);
         match command.envelope.kind {
-            ops::WRITE => {
-                Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops))
-            }
-            ops::UPDATE => {
-                GuardedPut::parse(payload).into_iter().for_each(|update| prefetcher.add_key(update.put.key))
-            }
-            ops::EXPIRE => payload.first_chunk().into_iter().for_each(|lease| {
-                prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN)
-            }),
+            ops::WRITE => Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops)),
+            ops::UPDATE => GuardedPut::parse(payload).into_iter().for_each(|update| prefetcher.add_key(update.put.key)),
+            ops::EXPIRE => payload
+                .first_chunk()
+                .into_iter()
+                .for_each(|lease| prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN)),
             ops::COMPACT_STEP => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
             MOVE => {
                 match MoveOp::decode(payload).map(|(_, command)| command) {

@@ -110,8 +110,7 @@ impl RangeBuilder {
                 if self.records == SAMPLE_RECORDS {
                     let per_record = (out.len() - self.start) / SAMPLE_RECORDS as usize;
                     out.reserve(
-                        (per_record * expected.saturating_sub(SAMPLE_RECORDS) as usize)
-                            .min(RESPONSE_BYTES_MAX),
+                        (per_record * expected.saturating_sub(SAMPLE_RECORDS) as usize).min(RESPONSE_BYTES_MAX),
                     );
                 }
             }
@@ -225,12 +224,7 @@ impl Kv {
         }
     }
 
-    fn query_range(
-        &self,
-        request: &ArchivedRange,
-        visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), Status> {
+    fn query_range(&self, request: &ArchivedRange, visits: &mut usize, out: &mut Vec<u8>) -> Result<(), Status> {
         request.check()?;
         let revision = self.resolve_revision(request.revision.to_native())?;
         let mut builder = RangeBuilder::begin(out);
@@ -283,10 +277,7 @@ impl Kv {
                     open_group => {
                         close_group(open_group, out);
                         // Only `start_revision` can be sent in parts. Any other revision restarts at its first event.
-                        (
-                            revision,
-                            if revision == start_revision { (number - first_change) as u32 } else { 0 },
-                        )
+                        (revision, if revision == start_revision { (number - first_change) as u32 } else { 0 })
                     }
                 };
                 partial = true;
@@ -332,8 +323,7 @@ impl Kv {
             return reply::write_status(out, Status::LeaseNotFound, self.store.revision);
         };
         let start = reply::begin(out);
-        let remaining =
-            self.timers.remaining(id, self.latest_time).map_or(0, |remaining| remaining.as_millis());
+        let remaining = self.timers.remaining(id, self.latest_time).map_or(0, |remaining| remaining.as_millis());
         for word in [id, ttl, remaining, 0] {
             out.extend_from_slice(&word.to_le_bytes());
         }
@@ -395,9 +385,7 @@ impl Kv {
         let (history, total_bytes) = (self.store.history_bytes(), self.store.bytes());
         let Maintenance { alarms, policy, downgrade } = &self.maintenance;
         let (quota, downgrade) = (policy.quota, *downgrade);
-        for word in
-            [compacted, live_keys, history, self.budget, leases, live_bytes, total_bytes, quota, downgrade]
-        {
+        for word in [compacted, live_keys, history, self.budget, leases, live_bytes, total_bytes, quota, downgrade] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         write_alarms(out, alarms.iter());

@@ -80,8 +80,7 @@ impl ReadView {
     /// The keys attached to a lease.
     pub fn lease_keys(&self, lease: u64) -> impl Iterator<Item = Vec<u8>> {
         let start = lease.to_be_bytes();
-        let keys =
-            self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start[..])).map(|(key, _)| key.to_vec());
+        let keys = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start[..])).map(|(key, _)| key.to_vec());
         keys.take_while(move |key| key.starts_with(&start)).map(|key| key[size_of::<u64>()..].to_vec())
     }
 
@@ -126,12 +125,7 @@ impl ReadView {
     }
 
     /// Counts the keys of a range at a revision, usually without a scan. Also returns a continuation key like `scan`.
-    pub fn count(
-        &self,
-        range: (&[u8], &[u8]),
-        params: &RangeParams,
-        visits: &mut usize,
-    ) -> (u64, Option<Vec<u8>>) {
+    pub fn count(&self, range: (&[u8], &[u8]), params: &RangeParams, visits: &mut usize) -> (u64, Option<Vec<u8>>) {
         let (reverse, mut total, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
@@ -162,9 +156,8 @@ impl ReadView {
             let mut reserved = 0;
             if keys.evicted_count() > 0 && !end.is_empty() {
                 let range = ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
-                reserved = keys
-                    .record_limit(range, keys.visit_limit(*visits))
-                    .map_or(0, |max| visits.saturating_sub(max));
+                reserved =
+                    keys.record_limit(range, keys.visit_limit(*visits)).map_or(0, |max| visits.saturating_sub(max));
                 *visits -= reserved;
                 keys.cache_range(range, keys.visit_limit(*visits));
             }

@@ -102,12 +102,7 @@ impl<'a> Change<'a> {
         let (header, rest) = entry.body.split_at(ENTRY_HEADER_BYTES);
         let length = u16::from_le_bytes([header[8], header[9]]);
         let (key, previous) = rest.split_at(usize::from(length & !DELETION_FLAG));
-        Change {
-            revision: entry_revision(entry.body),
-            key,
-            is_deletion: length & DELETION_FLAG != 0,
-            previous,
-        }
+        Change { revision: entry_revision(entry.body), key, is_deletion: length & DELETION_FLAG != 0, previous }
     }
 
     /// The previous version, if the key existed.
@@ -149,11 +144,8 @@ impl<'a> Version<'a> {
     }
 
     pub fn value(&self) -> &'a [u8] {
-        &self.0[if self.has_sub_revision() {
-            VERSION_HEADER_BYTES + SUB_REVISION_BYTES
-        } else {
-            VERSION_HEADER_BYTES
-        }..]
+        &self.0
+            [if self.has_sub_revision() { VERSION_HEADER_BYTES + SUB_REVISION_BYTES } else { VERSION_HEADER_BYTES }..]
     }
 
     pub fn is_live(&self) -> bool {
@@ -161,17 +153,8 @@ impl<'a> Version<'a> {
     }
 
     pub fn record(&self, key: &'a [u8]) -> Record<'a> {
-        let (mod_revision, create_revision, version) =
-            (self.mod_revision(), self.create_revision(), self.version());
-        Record {
-            key,
-            value: self.value(),
-            mod_revision,
-            create_revision,
-            version,
-            lease: self.lease(),
-            flags: 0,
-        }
+        let (mod_revision, create_revision, version) = (self.mod_revision(), self.create_revision(), self.version());
+        Record { key, value: self.value(), mod_revision, create_revision, version, lease: self.lease(), flags: 0 }
     }
 
     /// Appends this version in the record format of replies, padded to a multiple of 8 bytes.
@@ -210,12 +193,7 @@ struct ReadPoint {
     change_limit: Option<u64>,
 }
 
-fn version_header(
-    mod_revision: u64,
-    create_revision: u64,
-    version: u64,
-    lease: u64,
-) -> [u8; VERSION_HEADER_BYTES] {
+fn version_header(mod_revision: u64, create_revision: u64, version: u64, lease: u64) -> [u8; VERSION_HEADER_BYTES] {
     let words = [mod_revision, create_revision, version, lease].map(u64::to_le_bytes);
     let mut header = [0; VERSION_HEADER_BYTES];
     header.copy_from_slice(words.as_flattened());
@@ -234,13 +212,7 @@ pub(super) fn split_record(record: &[u8]) -> (u64, Version<'_>) {
 }
 
 /// Appends a change to the history and returns the entry's size in bytes.
-fn append_change(
-    history: &mut History,
-    revision: u64,
-    key: &[u8],
-    is_deletion: bool,
-    previous: Option<&[u8]>,
-) -> u64 {
+fn append_change(history: &mut History, revision: u64, key: &[u8], is_deletion: bool, previous: Option<&[u8]>) -> u64 {
     let mut header = [0; ENTRY_HEADER_BYTES];
     header[..8].copy_from_slice(&revision.to_le_bytes());
     let length = key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 };
@@ -278,14 +250,7 @@ impl Store {
     /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
         let (tables, history) = (self.tables.each_ref().map(Table::view), self.history.view());
-        Store {
-            tables,
-            history,
-            deleted: self.deleted.view(),
-            record_buf: Vec::new(),
-            copied_bytes: 0,
-            ..*self
-        }
+        Store { tables, history, deleted: self.deleted.view(), record_buf: Vec::new(), copied_bytes: 0, ..*self }
     }
 
     /// The bytes that compaction could free: tombstones and history entries.
@@ -307,20 +272,15 @@ impl Store {
 
     /// Like `get_at`, for a record of `KEYS`. Adds the number of skipped versions to `steps`.
     #[inline]
-    fn version_at<'a>(
-        &'a self,
-        record: &'a [u8],
-        point: &mut ReadPoint,
-        steps: &mut usize,
-    ) -> Option<Version<'a>> {
+    fn version_at<'a>(&'a self, record: &'a [u8], point: &mut ReadPoint, steps: &mut usize) -> Option<Version<'a>> {
         let (change, version) = split_record(record);
         if version.mod_revision() <= point.revision {
             return Some(version).filter(Version::is_live);
         }
         // The key's first change after the read revision holds the version that was current at that revision.
-        let limit = *point.change_limit.get_or_insert_with(|| {
-            self.history.partition_point(|body| entry_revision(body) <= point.revision)
-        });
+        let limit = *point
+            .change_limit
+            .get_or_insert_with(|| self.history.partition_point(|body| entry_revision(body) <= point.revision));
         let superseding_change = self.history.walk_back(change, limit, steps);
         self.history.entry(superseding_change).and_then(|entry| Change::parse(entry).previous())
     }
@@ -344,15 +304,13 @@ impl Store {
         let (mut previous, mut old_size, mut entry_bytes, mut was_deleted) = (None, 0, 0, false);
         self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
             let old_version = old.map(|old| split_record(old).1).filter(Version::is_live);
-            let next = old_version.map_or((revision, 1), |old_version| {
-                (old_version.create_revision(), old_version.version() + 1)
-            });
+            let next = old_version
+                .map_or((revision, 1), |old_version| (old_version.create_revision(), old_version.version() + 1));
             let (create_revision, version) = metadata.unwrap_or(next);
             let sub_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
             was_deleted = old.is_some() && old_version.is_none();
             previous = old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
-            old_size =
-                old_version.map_or(0, |old_version| key.len() + CHANGE_NUMBER_BYTES + old_version.0.len());
+            old_size = old_version.map_or(0, |old_version| key.len() + CHANGE_NUMBER_BYTES + old_version.0.len());
             record.clear();
             record.extend_from_slice(&change.to_le_bytes());
             record.extend_from_slice(&version_header(revision, create_revision, version | sub_flag, lease));
@@ -542,13 +500,7 @@ impl Store {
     }
 
     /// Counts the keys of a range at a revision. Also returns a continuation key like `scan_directed`.
-    pub fn count(
-        &self,
-        range: (&[u8], &[u8]),
-        reverse: bool,
-        revision: u64,
-        visits: &mut usize,
-    ) -> (u64, ResumeKey) {
+    pub fn count(&self, range: (&[u8], &[u8]), reverse: bool, revision: u64, visits: &mut usize) -> (u64, ResumeKey) {
         if let Some(count) = self.count_by_rank(range, revision, visits) {
             return (count, None);
         }
@@ -620,9 +572,8 @@ impl Store {
         let revision_limit = if planted::is(Bug::FreeReadable) { self.revision } else { below_revision };
         let (mut remaining, mut is_done) = (deletions as u64 * weight, false);
         while remaining > 0 && !is_done {
-            if let Some((count, bytes)) = self
-                .history
-                .skip_entries(self.freed_changes, remaining, |body| entry_revision(body) < revision_limit)
+            if let Some((count, bytes)) =
+                self.history.skip_entries(self.freed_changes, remaining, |body| entry_revision(body) < revision_limit)
             {
                 remaining -= count;
                 self.freed_changes += count;

@@ -57,13 +57,7 @@ fn decode_range(reply: &Reply<'_>) -> OpResult {
 }
 
 fn op_generator<'a>(rng: &'a mut Rng, model: &Model) -> OpGenerator<'a> {
-    OpGenerator {
-        rng,
-        compacted: model.compacted,
-        revision: model.revision,
-        open_end: &[0],
-        leases: &[0, 1, 2, 3, 4],
-    }
+    OpGenerator { rng, compacted: model.compacted, revision: model.revision, open_end: &[0], leases: &[0, 1, 2, 3, 4] }
 }
 
 fn random_op(rng: &mut Rng, model: &Model) -> Op {
@@ -102,10 +96,7 @@ fn decode_events(bytes: &[u8]) -> (Vec<ModelRecord>, Vec<Option<ModelRecord>>) {
                 count += 1;
             }
         }
-        assert!(
-            count == group.event_count && events.len() > start_len,
-            "a group with the wrong number of events"
-        );
+        assert!(count == group.event_count && events.len() > start_len, "a group with the wrong number of events");
     }
     (events, previous_versions)
 }
@@ -113,13 +104,7 @@ fn decode_events(bytes: &[u8]) -> (Vec<ModelRecord>, Vec<Option<ModelRecord>>) {
 fn query_history(kv: &Kv, revision: u64) -> Vec<u8> {
     read(
         kv,
-        &Query::HistoryQuery(HistoryQuery {
-            key: vec![0],
-            end: vec![0],
-            revision,
-            sub_revision: 0,
-            flags: PREV_KV,
-        }),
+        &Query::HistoryQuery(HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision: 0, flags: PREV_KV }),
     )
 }
 
@@ -161,11 +146,7 @@ fn realm_matches_model() {
             let effects = apply(&mut kv, &op);
             let (out, reply_revision) = decode_result(&op, &effects.reply);
             assert_eq!(out, expected, "seed {seed}, step {step}: {op:?}");
-            assert_eq!(
-                (kv.revision(), reply_revision),
-                (model.revision, model.revision),
-                "seed {seed}, {op:?}"
-            );
+            assert_eq!((kv.revision(), reply_revision), (model.revision, model.revision), "seed {seed}, {op:?}");
             // Watchers receive exactly the changes.
             let (events, previous_versions) = decode_events(&effects.changes);
             assert_eq!(
@@ -191,9 +172,7 @@ fn realm_matches_model() {
             let bytes = read(&kv, &Query::Range(range.clone()));
             let reply = Reply::decode(&mut &bytes[..]).unwrap();
             match model.check_revision(range.revision) {
-                Ok(()) if range.sort == Sort::Mod => {
-                    assert_eq_unordered(&decode_range(&reply), &model, &range)
-                }
+                Ok(()) if range.sort == Sort::Mod => assert_eq_unordered(&decode_range(&reply), &model, &range),
                 Ok(()) => assert_eq!(decode_range(&reply), model.range(&range), "seed {seed}: {range:?}"),
                 Err(status) => assert_eq!(reply.status, status, "seed {seed}: {range:?}"),
             }
@@ -209,8 +188,7 @@ fn realm_matches_model() {
         };
         let keys = model.keys.values().filter(is_retained).count();
         assert_eq!(kv.store.tables[store::KEYS].len(), keys as u64, "seed {seed}");
-        let changes =
-            model.keys.values().flatten().filter(|record| record.mod_revision >= model.compacted).count();
+        let changes = model.keys.values().flatten().filter(|record| record.mod_revision >= model.compacted).count();
         assert_eq!(kv.store.history.end() - kv.store.freed_changes, changes as u64, "seed {seed}");
         let live = model.records_in(b"\0", b"\0", u64::MAX);
         assert_eq!(kv.store.live_keys, live.len() as u64, "seed {seed}");
@@ -237,8 +215,7 @@ fn assert_eq_unordered(out: &OpResult, model: &Model, range: &Range) {
         panic!("not a range");
     };
     assert_eq!((*count, records.len(), *more), (expected_count, expected_records.len(), expected_more));
-    let revisions =
-        |records: &[Rc<ModelRecord>]| records.iter().map(|record| record.mod_revision).collect::<Vec<_>>();
+    let revisions = |records: &[Rc<ModelRecord>]| records.iter().map(|record| record.mod_revision).collect::<Vec<_>>();
     assert_eq!(revisions(records), revisions(&expected_records));
 }
 
@@ -276,8 +253,7 @@ fn each_op_in_a_command_is_a_separate_transaction() {
     let mut effects = Effects::new(true);
     apply_kind(&mut kv, WRITE, &Write { ops }.encode(), &mut effects);
     let mut rest = &effects.reply[..];
-    let replies: Vec<_> =
-        std::iter::from_fn(|| Reply::decode(&mut rest)).map(|r| (r.status, r.revision)).collect();
+    let replies: Vec<_> = std::iter::from_fn(|| Reply::decode(&mut rest)).map(|r| (r.status, r.revision)).collect();
     let expected = [(Status::Ok, 2), (Status::KeyLength, 2), (Status::Ok, 3), (Status::LeaseNotFound, 3)];
     assert_eq!(replies, expected);
     let groups: Vec<_> =
@@ -335,18 +311,13 @@ fn lease_expiry_deletes_attached_keys() {
     apply_kind(&mut kv, EXPIRE, &7u64.to_le_bytes(), &mut effects);
     assert_eq!(kv.revision(), 3);
     assert_eq!(
-        EventGroup::decode_all(&effects.changes)
-            .map(|group| (group.revision, group.event_count))
-            .collect::<Vec<_>>(),
+        EventGroup::decode_all(&effects.changes).map(|group| (group.revision, group.event_count)).collect::<Vec<_>>(),
         [(3, 1)]
     );
     let bytes = read(&kv, &Query::Lease { lease: 7, keys: true, from: vec![] });
     assert_eq!(Reply::decode(&mut &bytes[..]).unwrap().status, Status::LeaseNotFound);
     let bytes = read(&kv, &Query::Leases { after: 0 });
-    assert_eq!(
-        Reply::decode(&mut &bytes[..]).unwrap().body[..16],
-        [2u64.to_le_bytes(), 8u64.to_le_bytes()].concat()
-    );
+    assert_eq!(Reply::decode(&mut &bytes[..]).unwrap().body[..16], [2u64.to_le_bytes(), 8u64.to_le_bytes()].concat());
 }
 
 /// The expiry was proposed while a renewal was pending, and follows the renewal in the log.
@@ -354,8 +325,7 @@ fn lease_expiry_deletes_attached_keys() {
 fn renewal_cancels_a_proposed_expiry() {
     let mut kv = Kv::new();
     let run = |kv: &mut Kv, seconds: u64, kind, payload: &[u8]| {
-        let ctx =
-            ApplyContext { ticks: Nanos::from_millis(1_000 * seconds), level: 2, ..ApplyContext::default() };
+        let ctx = ApplyContext { ticks: Nanos::from_millis(1_000 * seconds), level: 2, ..ApplyContext::default() };
         let envelope = Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() };
         assert!(kv.apply(&ctx, &Command { envelope, payload }, &mut Effects::new(true)) == Progress::Done);
     };
@@ -456,8 +426,7 @@ fn a_guarded_put_equals_its_transaction() {
     let [mut update_kv, mut txn_kv] = [Kv::new(), Kv::new()];
     let run = |kv: &mut Kv, kind, payload: &[u8]| {
         let envelope = Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() };
-        let (ctx, mut effects) =
-            (ApplyContext { level: LEVEL, ..ApplyContext::default() }, Effects::new(true));
+        let (ctx, mut effects) = (ApplyContext { level: LEVEL, ..ApplyContext::default() }, Effects::new(true));
         assert!(kv.apply(&ctx, &Command { envelope, payload }, &mut effects) == Progress::Done);
         (effects.reply, effects.changes)
     };
@@ -469,10 +438,7 @@ fn a_guarded_put_equals_its_transaction() {
             _ => None,
         };
         if let Some(op) = extra_op {
-            assert_eq!(
-                run(&mut update_kv, WRITE, &op.clone().encode()),
-                run(&mut txn_kv, WRITE, &op.encode())
-            );
+            assert_eq!(run(&mut update_kv, WRITE, &op.clone().encode()), run(&mut txn_kv, WRITE, &op.encode()));
         }
         if step == 1_000 {
             assert_eq!(query_history(&update_kv, 0), query_history(&txn_kv, 0)); // The history query enables watch events.
@@ -480,16 +446,14 @@ fn a_guarded_put_equals_its_transaction() {
         let value = vec![7; rng.below(3) as usize * 50];
         let flags = *rng.pick(&[0, 0, flag::PREV_KV, flag::KEEP_VALUE, flag::KEEP_LEASE]);
         let put = PutRef { key, value: &value, lease: *rng.pick(&[0, 0, 0, 1, 9]), flags };
-        let mod_revision =
-            update_kv.store.get_at(key, store::LATEST).map_or(0, |version| version.mod_revision());
+        let mod_revision = update_kv.store.get_at(key, store::LATEST).map_or(0, |version| version.mod_revision());
         let revision = if rng.chance(0.7) { mod_revision } else { rng.below(9) };
         let guarded = GuardedPut { put, revision, get_on_failure: rng.chance(0.5) };
         let mut update = Vec::new();
         guarded.write(&mut update);
         let output = run(&mut update_kv, UPDATE, &update);
         assert_eq!(output, run(&mut txn_kv, WRITE, &guarded.to_op().encode()), "step {step}: {guarded:?}");
-        outcome_counts
-            [usize::from(Reply::decode(&mut &output.0[..]).unwrap().flags & reply_flag::SUCCEEDED != 0)] += 1;
+        outcome_counts[usize::from(Reply::decode(&mut &output.0[..]).unwrap().flags & reply_flag::SUCCEEDED != 0)] += 1;
     }
     assert_eq!(digests(&mut update_kv), digests(&mut txn_kv));
     assert!(outcome_counts.iter().all(|count| *count > 500), "{outcome_counts:?}");

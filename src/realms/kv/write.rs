@@ -13,8 +13,8 @@ use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_MAX};
 use super::ops::{
-    ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef,
-    Write, flag, reply_flag,
+    ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef, Write, flag,
+    reply_flag,
 };
 use super::read::RangeBuilder;
 use super::store::{LATEST, LEASE_KEYS, PreviousRef, write_deletion};
@@ -23,12 +23,7 @@ use crate::reply::{self, Status};
 use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
 impl Kv {
-    pub(super) fn apply_write(
-        &mut self,
-        ctx: &ApplyContext,
-        command: &Command<'_>,
-        effects: &mut Effects,
-    ) -> Progress {
+    pub(super) fn apply_write(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let Some(write) = Write::open(command.payload) else {
             reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
             return Progress::Done;
@@ -44,12 +39,10 @@ impl Kv {
             }
             let result = match started {
                 true => Ok(Progress::Done),
-                false => {
-                    match self.authorize(command.envelope.principal, op, &mut exec.leases, &mut visits) {
-                        Ok(Progress::Done) => self.start_op(ctx, op, &mut exec, &mut visits, effects),
-                        other => other,
-                    }
-                }
+                false => match self.authorize(command.envelope.principal, op, &mut exec.leases, &mut visits) {
+                    Ok(Progress::Done) => self.start_op(ctx, op, &mut exec, &mut visits, effects),
+                    other => other,
+                },
             };
             match result {
                 Err(status) if write.ops.len() == 1 => self.reject_command(command, status, effects),
@@ -157,8 +150,7 @@ impl Kv {
         if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
             return Err(Status::LeaseNotFound);
         }
-        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.current_value_len(put.key).is_none()
-        {
+        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.current_value_len(put.key).is_none() {
             return Err(Status::KeyNotFound);
         }
         Ok(())
@@ -184,13 +176,7 @@ impl Kv {
                 (PlanItem::EndTxn, _) => {
                     if let Some((start, succeeded)) = exec.open_replies.pop() {
                         let flags = u16::from(succeeded) * reply_flag::SUCCEEDED;
-                        reply::finish(
-                            &mut effects.reply,
-                            start,
-                            Status::Ok,
-                            flags,
-                            self.pending_revision(exec),
-                        );
+                        reply::finish(&mut effects.reply, start, Status::Ok, flags, self.pending_revision(exec));
                     }
                     Progress::Done
                 }
@@ -296,9 +282,7 @@ impl Kv {
         let revision = self.store.revision;
         let replaced = previous.and_then(|previous| self.store.previous_version(previous));
         let old = match replaced {
-            Some(old) if flags == PREV_KV && old.mod_revision() > revision => {
-                self.store.get_at(key, revision)
-            }
+            Some(old) if flags == PREV_KV && old.mod_revision() > revision => self.store.get_at(key, revision),
             replaced => replaced,
         };
         if let Some(old) = old {
@@ -319,13 +303,7 @@ impl Kv {
     }
 
     /// Deletes a key if it exists.
-    pub(super) fn delete_key(
-        &mut self,
-        key: &[u8],
-        with_previous: bool,
-        exec: &mut Execution,
-        effects: &mut Effects,
-    ) {
+    pub(super) fn delete_key(&mut self, key: &[u8], with_previous: bool, exec: &mut Execution, effects: &mut Effects) {
         let revision = self.store.revision + 1;
         let Some(previous) = self.store.delete(revision, key) else { return };
         self.attach(key, previous.lease, 0);
@@ -351,13 +329,8 @@ impl Kv {
         if exec.scan.is_none() {
             let start = reply::begin(&mut effects.reply);
             effects.reply.extend_from_slice(&[0; 8]);
-            exec.scan = Some(ScanState {
-                reply_offset: start,
-                deleted: 0,
-                partial: false,
-                builder: None,
-                next_key: None,
-            });
+            exec.scan =
+                Some(ScanState { reply_offset: start, deleted: 0, partial: false, builder: None, next_key: None });
         }
     }
 
@@ -366,13 +339,7 @@ impl Kv {
             let body_offset = scan.reply_offset + reply::HEADER_BYTES;
             effects.reply[body_offset..body_offset + 8].copy_from_slice(&scan.deleted.to_le_bytes());
             let flags = u16::from(scan.partial) * reply_flag::PARTIAL;
-            reply::finish(
-                &mut effects.reply,
-                scan.reply_offset,
-                Status::Ok,
-                flags,
-                self.pending_revision(exec),
-            );
+            reply::finish(&mut effects.reply, scan.reply_offset, Status::Ok, flags, self.pending_revision(exec));
         }
     }
 
@@ -427,13 +394,7 @@ impl Kv {
         Progress::Done
     }
 
-    fn revoke(
-        &mut self,
-        lease: u64,
-        exec: &mut Execution,
-        visits: &mut usize,
-        effects: &mut Effects,
-    ) -> Progress {
+    fn revoke(&mut self, lease: u64, exec: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
         Kv::begin_deletion(exec, effects);
         let start = lease.to_be_bytes();
         let mut keys = Vec::new();

@@ -32,19 +32,12 @@ impl Machine {
 
     /// See `Realm::request_leaves`.
     pub fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.realm(command.envelope.realm).is_none_or(|realm| {
-            command.envelope.rejected_replies == 0 && realm.request_leaves(command, prefetch)
-        })
+        self.realm(command.envelope.realm)
+            .is_none_or(|realm| command.envelope.rejected_replies == 0 && realm.request_leaves(command, prefetch))
     }
 
     /// See `Realm::request_query_leaves`. Requests no leaves if `user` lacks permission for the query.
-    pub fn request_query_leaves(
-        &self,
-        realm: u8,
-        user: u32,
-        query: &[u8],
-        prefetch: &mut PrefetchSet,
-    ) -> bool {
+    pub fn request_query_leaves(&self, realm: u8, user: u32, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
         let start_len = prefetch.len();
         let is_single = self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
         if prefetch.len() > start_len && self.authorize_query(realm, user, query, &mut 0).is_err() {
@@ -70,12 +63,7 @@ impl Machine {
     /// See `Table::superseded_bytes`.
     pub fn superseded_bytes(&self, realm: u8) -> u64 {
         let Some(realm) = self.realm(realm) else { return 0 };
-        realm
-            .tables()
-            .iter()
-            .map(Table::superseded_bytes)
-            .chain(realm.history().map(History::superseded_bytes))
-            .sum()
+        realm.tables().iter().map(Table::superseded_bytes).chain(realm.history().map(History::superseded_bytes)).sum()
     }
 
     /// See `Table::cached_pages`.
@@ -85,8 +73,7 @@ impl Machine {
 
     /// See `Table::trim_read_cache`.
     pub fn trim_read_cache(&mut self) -> bool {
-        self.kv.tables_mut()[kv::KEYS].trim_read_cache()
-            | self.tree.tables_mut()[tree::NODES].trim_read_cache()
+        self.kv.tables_mut()[kv::KEYS].trim_read_cache() | self.tree.tables_mut()[tree::NODES].trim_read_cache()
     }
 
     pub fn clear_read_cache(&mut self) {

@@ -12,14 +12,9 @@ fn envelope(realm: RealmId, kind: u8) -> Envelope {
 }
 
 /// Applies one command and returns its reply.
-fn apply(
-    machine: &mut Machine,
-    envelope: Envelope,
-    payload: &[u8],
-) -> Result<(ApplyResult, Vec<u8>), HaltError> {
+fn apply(machine: &mut Machine, envelope: Envelope, payload: &[u8]) -> Result<(ApplyResult, Vec<u8>), HaltError> {
     let mut effects = Effects::new(true);
-    let applied =
-        machine.apply(&ApplyContext::default(), &Command { envelope, payload }, true, &mut effects)?;
+    let applied = machine.apply(&ApplyContext::default(), &Command { envelope, payload }, true, &mut effects)?;
     Ok((applied, effects.reply))
 }
 
@@ -94,11 +89,7 @@ fn commands_of_an_origin_apply_in_sequence() {
         ..envelope(RealmId::Kv, ops::WRITE)
     };
     let expect = |machine: &mut Machine, boot, sequence, applied| {
-        assert_eq!(
-            write(machine, envelope_for(boot, sequence), 5).0,
-            applied,
-            "boot {boot}, sequence {sequence}"
-        );
+        assert_eq!(write(machine, envelope_for(boot, sequence), 5).0, applied, "boot {boot}, sequence {sequence}");
     };
     expect(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
     expect(&mut machine, 1, 1, ApplyResult::Done);
@@ -121,12 +112,7 @@ fn a_new_disk_may_have_a_lower_boot_count() {
     let mut machine = Machine::new();
     let mut write = |boot, sequence| {
         let origin = Origin::new(NodeId(1), 0, BootCount(boot));
-        super::tests::write(
-            &mut machine,
-            Envelope { origin, sequence, ..envelope(RealmId::Kv, ops::WRITE) },
-            5,
-        )
-        .0
+        super::tests::write(&mut machine, Envelope { origin, sequence, ..envelope(RealmId::Kv, ops::WRITE) }, 5).0
     };
     assert_eq!(write(1_000_000, 1), ApplyResult::Done);
     assert_eq!(write(7, 1), ApplyResult::Done);
@@ -249,7 +235,6 @@ fn the_leader_compacts_although_authentication_is_on() {
     auth_ops.iter().for_each(|op| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &op.encode())));
     let mut commands = Vec::new();
     machine.poll_due_commands(Nanos(1), 10, &mut commands);
-    Command::decode_all(&commands)
-        .for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
+    Command::decode_all(&commands).for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
     assert!(machine.kv().is_auth_enabled() && machine.kv().compact_revision() > 0);
 }

@@ -74,8 +74,7 @@ impl<'a> AuthIds<'a> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
             let (header, tail) = rest.split_first_chunk::<3>()?;
-            let (id, tail) =
-                tail.split_at_checked(usize::from(u16::from_be_bytes([header[1], header[2]])))?;
+            let (id, tail) = tail.split_at_checked(usize::from(u16::from_be_bytes([header[1], header[2]])))?;
             rest = tail;
             Some((Scheme::from_byte(header[0])?, id))
         })
@@ -258,9 +257,7 @@ pub fn append_denied_path(path: &[u8], reply: &mut Vec<u8>) {
 /// multi's end marker, which cannot otherwise end in a zero byte.
 pub fn split_denied_path(reply: &[u8]) -> (&[u8], Option<&[u8]>) {
     let parts = reply.split_last_chunk::<3>().and_then(|(rest, end)| match end {
-        [high, low, 0] => {
-            rest.split_at_checked(rest.len().checked_sub(usize::from(*high) << 8 | usize::from(*low))?)
-        }
+        [high, low, 0] => rest.split_at_checked(rest.len().checked_sub(usize::from(*high) << 8 | usize::from(*low))?),
         _ => None,
     });
     parts.map_or((reply, None), |(reply, path)| (reply, Some(path)))
@@ -282,8 +279,7 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
         }
         b"ip" => {
             let (address, bits) = split_cidr(id);
-            parse_ip(address)
-                .is_some_and(|ip| bits.is_none_or(|bits| parse_prefix_len(bits, ip.len()).is_some()))
+            parse_ip(address).is_some_and(|ip| bits.is_none_or(|bits| parse_prefix_len(bits, ip.len()).is_some()))
         }
         b"x509" => id.contains(&b'='),
         _ => false,
@@ -337,9 +333,7 @@ mod tests {
     fn encode_acl(entries: &[(i32, &str, &str)]) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_i32(entries.len() as i32);
-        entries
-            .iter()
-            .for_each(|(perms, scheme, id)| write_entry(&mut out, *perms, scheme.as_bytes(), id.as_bytes()));
+        entries.iter().for_each(|(perms, scheme, id)| write_entry(&mut out, *perms, scheme.as_bytes(), id.as_bytes()));
         out
     }
 
@@ -367,10 +361,7 @@ mod tests {
             normalized(&[(3, "auth", "x")], &ids),
             Ok(encode_acl(&[(3, "digest", "a:1"), (3, "digest", "b:2")]))
         );
-        assert_eq!(
-            normalized(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])),
-            Err(code::INVALID_ACL)
-        );
+        assert_eq!(normalized(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])), Err(code::INVALID_ACL));
     }
 
     #[test]
@@ -400,18 +391,11 @@ mod tests {
     fn sasl_acls_require_their_feature_level() {
         let (bob, no_ids) = (encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), id_set(&[]));
         let normalize_at = |level| normalize(Some(&bob), no_ids.ids(), level, &mut Vec::new());
-        assert_eq!(
-            (normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)),
-            (Err(code::INVALID_ACL), Ok(()))
-        );
+        assert_eq!((normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)), (Err(code::INVALID_ACL), Ok(())));
         assert!(allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));
         assert!(!allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "eve")]).ids()));
         assert!(allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
-        assert!(!allows(
-            &encode_acl(&[(1, "digest", "a:b")]),
-            perm::READ,
-            id_set(&[(Scheme::Sasl, "super")]).ids()
-        ));
+        assert!(!allows(&encode_acl(&[(1, "digest", "a:b")]), perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
     }
 
     #[test]

@@ -59,17 +59,10 @@ pub type Outcome = Result<OpResult, i32>;
 
 impl<'a> RequestContext<'a> {
     /// Splits a client's command into its context and its request record.
-    pub fn parse(
-        ctx: &ApplyContext,
-        command: &Command<'a>,
-        zxid: u64,
-    ) -> Option<(RequestContext<'a>, &'a [u8])> {
+    pub fn parse(ctx: &ApplyContext, command: &Command<'a>, zxid: u64) -> Option<(RequestContext<'a>, &'a [u8])> {
         let (ids, record) = AuthIds::take(command.payload)?;
         let session = command.envelope.session;
-        Some((
-            RequestContext { ids, session, zxid, wall_ms: ctx.wall_ms, ticks: ctx.ticks, level: ctx.level },
-            record,
-        ))
+        Some((RequestContext { ids, session, zxid, wall_ms: ctx.wall_ms, ticks: ctx.ticks, level: ctx.level }, record))
     }
 }
 
@@ -89,9 +82,7 @@ impl Tree {
             effects.reply.truncate(reply_offset);
         }
         match has_zxid && effects.changes.len() > changes_offset + 8 {
-            true => {
-                effects.changes[changes_offset..changes_offset + 8].copy_from_slice(&self.zxid.to_be_bytes())
-            }
+            true => effects.changes[changes_offset..changes_offset + 8].copy_from_slice(&self.zxid.to_be_bytes()),
             false if effects.changes.len() == changes_offset + 8 => effects.changes.truncate(changes_offset),
             false => {}
         }
@@ -154,25 +145,19 @@ impl Tree {
         effects.reply.put_i32(err);
     }
 
-    fn apply_client_command(
-        &mut self,
-        ctx: &ApplyContext,
-        command: &Command<'_>,
-        effects: &mut Effects,
-    ) -> bool {
+    fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> bool {
         let envelope = &command.envelope;
-        let parsed = RequestContext::parse(ctx, command, self.zxid + 1)
-            .ok_or(DecodeError::Truncated)
-            .and_then(|(request, record)| {
+        let parsed = RequestContext::parse(ctx, command, self.zxid + 1).ok_or(DecodeError::Truncated).and_then(
+            |(request, record)| {
                 let change = match opcode_of(envelope.kind) {
                     op::MULTI | op::RECONFIG => None,
-                    opcode => Some(
-                        Change::read(opcode, &mut Reader::new(record))?
-                            .ok_or(DecodeError::BadMultiOp(opcode))?,
-                    ),
+                    opcode => {
+                        Some(Change::read(opcode, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(opcode))?)
+                    }
                 };
                 Ok((request, record, change))
-            });
+            },
+        );
         let Ok((request, record, change)) = parsed else {
             // The door rejects malformed records. If one gets here anyway, it changes nothing and takes no zxid.
             self.write_reply_header(code::MARSHALLING_ERROR, effects);
@@ -231,10 +216,7 @@ impl Tree {
     pub(super) fn reject_client_command(&mut self, envelope: &Envelope, effects: &mut Effects) {
         self.zxid += 1;
         if effects.needs_reply() {
-            self.write_reply_header(
-                self.check_session(envelope).err().unwrap_or(code::SYSTEM_ERROR),
-                effects,
-            );
+            self.write_reply_header(self.check_session(envelope).err().unwrap_or(code::SYSTEM_ERROR), effects);
         }
     }
 
@@ -285,9 +267,8 @@ impl Tree {
                 keeper::try_remove_result(self.delete(request, delete, events)).map(|()| OpResult::Empty)
             }
             Change::DeleteTree(path, limit) => {
-                let outcome = self
-                    .delete_subtree(request, path.unwrap_or_default(), *limit, deletion, events)
-                    .transpose()?;
+                let outcome =
+                    self.delete_subtree(request, path.unwrap_or_default(), *limit, deletion, events).transpose()?;
                 *deletion = SubtreeDeletion::default();
                 outcome
             }
@@ -328,12 +309,7 @@ impl Tree {
         Ok((path, parent))
     }
 
-    fn delete(
-        &mut self,
-        request: &RequestContext<'_>,
-        delete: &VersionedPath<'_>,
-        events: &mut Vec<u8>,
-    ) -> Outcome {
+    fn delete(&mut self, request: &RequestContext<'_>, delete: &VersionedPath<'_>, events: &mut Vec<u8>) -> Outcome {
         let (path, parent) = self.check_delete(request, delete)?;
         let node = self.node_meta(path)?;
         expect_version(node.version, delete.version)?;
@@ -384,8 +360,7 @@ impl Tree {
         }
         self.store.replace(path, &meta, set.data);
         quota::update_usage(&mut self.store, path, size_delta, 0);
-        Event::DataChanged { path, acl: self.store.acl(meta.acl) }
-            .write(&mut self.scratch.acl_offsets, events);
+        Event::DataChanged { path, acl: self.store.acl(meta.acl) }.write(&mut self.scratch.acl_offsets, events);
         Ok(OpResult::Stat(meta.stat(set.data)))
     }
 
@@ -458,8 +433,7 @@ impl Tree {
     fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> bool {
         let mut reader = Reader::new(command.payload);
         let owner = command.envelope.origin;
-        let (Ok(id), Some(session)) = (reader.i64(), Session::from_request(reader.rest(), owner, ctx.ticks))
-        else {
+        let (Ok(id), Some(session)) = (reader.i64(), Session::from_request(reader.rest(), owner, ctx.ticks)) else {
             self.write_reply_header(code::MARSHALLING_ERROR, effects);
             return false;
         };
@@ -516,8 +490,7 @@ impl Tree {
 
     /// Adds an imported session. No edge owns it until its client reconnects.
     pub fn import_session(&mut self, id: u64, timeout_ms: u32) {
-        let session =
-            Session { timeout_ms, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false };
+        let session = Session { timeout_ms, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
     }
 }

@@ -110,8 +110,7 @@ mod tests {
 
     #[test]
     fn a_leader_keeps_the_configuration_up_to_date() {
-        let member =
-            |node, is_voter| Member { node: NodeId(node), is_voter, address: format!("10.0.0.{node}:2888") };
+        let member = |node, is_voter| Member { node: NodeId(node), is_voter, address: format!("10.0.0.{node}:2888") };
         let mut tree = Tree::new();
         tree.set_members(vec![member(1, true), member(2, true), member(3, false)]);
         apply(&mut tree, 1, kind::ANNOUNCE, b"10.0.0.1:2181");

@@ -77,12 +77,7 @@ impl Tree {
         Ok((mode, requested_path, &requested_path[..slash]))
     }
 
-    pub fn create(
-        &mut self,
-        request: &RequestContext<'_>,
-        create: &Create<'_>,
-        events: &mut Vec<u8>,
-    ) -> Outcome {
+    pub fn create(&mut self, request: &RequestContext<'_>, create: &Create<'_>, events: &mut Vec<u8>) -> Outcome {
         let (mode, path, parent_path) = self.validate_create(request, create)?;
         acl::normalize(create.acl, request.ids, request.level, &mut self.scratch.acl)?;
         let mut parent = self.node_meta(parent_path)?;
@@ -118,9 +113,7 @@ impl Tree {
             kind: match mode {
                 CreateMode { ephemeral: true, .. } => NodeKind::Ephemeral { session: request.session },
                 CreateMode { container: true, .. } => NodeKind::Container,
-                CreateMode { ttl: true, .. } => {
-                    NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks }
-                }
+                CreateMode { ttl: true, .. } => NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks },
                 _ => NodeKind::Persistent,
             },
             acl: self.store.intern_acl(&self.scratch.acl),

@@ -80,12 +80,7 @@ impl Tree {
         }
     }
 
-    fn delete_ephemerals(
-        &mut self,
-        session: u64,
-        ephemerals: &mut BTreeSet<Vec<u8>>,
-        effects: &mut Effects,
-    ) -> bool {
+    fn delete_ephemerals(&mut self, session: u64, ephemerals: &mut BTreeSet<Vec<u8>>, effects: &mut Effects) -> bool {
         while let Some(first) = ephemerals.first() {
             if self.store.is_budget_exhausted() {
                 return false;

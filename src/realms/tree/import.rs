@@ -80,9 +80,7 @@ pub struct ImportState {
 
 impl Node {
     fn is_ephemeral(&self) -> bool {
-        self.owner != 0
-            && self.owner != CONTAINER_OWNER
-            && self.owner as u64 & TTL_OWNER_MASK != TTL_OWNER_MASK
+        self.owner != 0 && self.owner != CONTAINER_OWNER && self.owner as u64 & TTL_OWNER_MASK != TTL_OWNER_MASK
     }
 
     fn kind(&self) -> NodeKind {
@@ -276,10 +274,7 @@ impl ImportState {
         for (path, node) in &self.nodes {
             if path.len() > PATH_MAX {
                 let prefix = String::from_utf8_lossy(&path[..60]);
-                return Err(format!(
-                    "the path {prefix}... has {} bytes, the limit is {PATH_MAX}",
-                    path.len()
-                ));
+                return Err(format!("the path {prefix}... has {} bytes, the limit is {PATH_MAX}", path.len()));
             }
             // Skip the configuration, because the new cluster has different members.
             if path == b"/zookeeper/config" {

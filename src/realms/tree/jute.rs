@@ -64,8 +64,7 @@ impl<'a> Reader<'a> {
         }
         let remaining = self.rest.len();
         let length = usize::try_from(declared).map_err(|_| DecodeError::BadLength { declared, remaining })?;
-        let (bytes, rest) =
-            self.rest.split_at_checked(length).ok_or(DecodeError::BadLength { declared, remaining })?;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(DecodeError::BadLength { declared, remaining })?;
         self.rest = rest;
         Ok(Some(bytes))
     }
@@ -224,10 +223,7 @@ mod tests {
             Reader::new(&[0xff, 0xff, 0xff, 0xfe]).bytes(),
             Err(DecodeError::BadLength { declared: -2, remaining: 0 })
         );
-        assert_eq!(
-            Reader::new(&[0, 0, 0, 2, 9]).bytes(),
-            Err(DecodeError::BadLength { declared: 2, remaining: 1 })
-        );
+        assert_eq!(Reader::new(&[0, 0, 0, 2, 9]).bytes(), Err(DecodeError::BadLength { declared: 2, remaining: 1 }));
     }
 
     #[test]
@@ -242,8 +238,7 @@ mod tests {
 
     #[test]
     fn a_stat_round_trips() {
-        let stat =
-            Stat { czxid: 1, mzxid: -2, ctime: 3, version: 5, num_children: 9, pzxid: 10, ..Stat::default() };
+        let stat = Stat { czxid: 1, mzxid: -2, ctime: 3, version: 5, num_children: 9, pzxid: 10, ..Stat::default() };
         let mut out = Vec::new();
         stat.write(&mut out);
         assert_eq!(out.len(), 68);

@@ -34,9 +34,7 @@ pub fn is_used_by(opcode: i32, record: &[u8]) -> bool {
 /// Whether a change visits all znodes of a subtree: to delete them, or to count them for a new quota.
 pub fn scans_subtree(change: &Change<'_>) -> bool {
     match change {
-        Change::Create(create) => {
-            create.path.and_then(|path| quota::target_path(path, quota::STATS_NODE)).is_some()
-        }
+        Change::Create(create) => create.path.and_then(|path| quota::target_path(path, quota::STATS_NODE)).is_some(),
         _ => matches!(change, Change::DeleteTree(..)),
     }
 }
@@ -65,8 +63,7 @@ pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
         let i32_fields = [stat.version, stat.cversion, stat.aversion, stat.data_length, stat.num_children];
         i64_fields.into_iter().chain(i32_fields.map(i64::from))
     };
-    let is_match =
-        fields(actual).zip(fields(expected)).all(|(actual, expected)| expected == -1 || expected == actual);
+    let is_match = fields(actual).zip(fields(expected)).all(|(actual, expected)| expected == -1 || expected == actual);
     if is_match { Ok(()) } else { Err(code::BAD_VERSION) }
 }
 
@@ -157,8 +154,7 @@ impl Tree {
             let is_done = self.store.scan_prefix(prefix, scan, &mut visits, |scan, key, node| {
                 scan.count += 1;
                 scan.bytes += self.removal_cost(key.len(), node);
-                let is_within_limit =
-                    scan.count < u64::from(limit) && (!*is_limited || scan.bytes <= work::MULTI_MAX);
+                let is_within_limit = scan.count < u64::from(limit) && (!*is_limited || scan.bytes <= work::MULTI_MAX);
                 result = result.and_then(|()| match is_within_limit {
                     true if !checked_acls.insert(node.acl()) => Ok(()),
                     true => self.check_acl(node.acl(), perm::DELETE, request.ids),

@@ -16,9 +16,7 @@ use super::acl::{self, AuthIds, perm};
 use super::jute::{DecodeError, Reader, Stat, Write};
 use super::keeper::{check_not_exists_result, expect_stat, try_remove_result};
 use super::node::NodeKind;
-use super::ops::{
-    Change, Create, MultiOp, MultiOps, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of,
-};
+use super::ops::{Change, Create, MultiOp, MultiOps, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of};
 use super::quota;
 use super::read::event;
 use super::session::{Session, Sessions};
@@ -183,8 +181,7 @@ impl Model {
 
     /// The paths of all existing znodes, in order.
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
-        let is_live =
-            |versions: &[(u64, Option<Rc<Node>>)]| versions.last().is_some_and(|(_, node)| node.is_some());
+        let is_live = |versions: &[(u64, Option<Rc<Node>>)]| versions.last().is_some_and(|(_, node)| node.is_some());
         self.nodes.iter().filter(move |(_, versions)| is_live(versions)).map(|(path, _)| &path[..])
     }
 
@@ -245,8 +242,7 @@ impl Model {
         }
         let written_paths = std::mem::take(&mut self.written_paths);
         // The written znode may itself be a new quota's stats znode.
-        let find_quota_root =
-            |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
+        let find_quota_root = |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
         let quota_roots = written_paths.iter().filter_map(|path| find_quota_root(path));
         let quota_roots: BTreeSet<&[u8]> = quota_roots.collect();
         for current in quota_roots {
@@ -304,8 +300,8 @@ impl Model {
 
     fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, session: u64) {
         let Envelope { kind, origin, rejected_replies, .. } = command.envelope;
-        let (ids, record) = AuthIds::take(command.payload)
-            .unwrap_or_else(|| AuthIds::take(&[0, 0]).expect("a stub has none"));
+        let (ids, record) =
+            AuthIds::take(command.payload).unwrap_or_else(|| AuthIds::take(&[0, 0]).expect("a stub has none"));
         let caller = Caller { ids, session, ctx };
         let result = match self.sessions.get(&session).copied() {
             _ if kind == kind::CLOSE_SESSION => {
@@ -352,9 +348,7 @@ impl Model {
                     out.clear();
                     (0..index).for_each(|_| multi::write_error(code::OK, &mut out));
                     multi::write_error(err, &mut out);
-                    parts[index + 1..]
-                        .iter()
-                        .for_each(|_| multi::write_error(code::RUNTIME_INCONSISTENCY, &mut out));
+                    parts[index + 1..].iter().for_each(|_| multi::write_error(code::RUNTIME_INCONSISTENCY, &mut out));
                     break;
                 }
             }
@@ -376,8 +370,7 @@ impl Model {
                 expect_version(node.stat.version, *version).map(|()| Vec::new())
             }
             Change::CheckAbsent(check) => {
-                check_not_exists_result(self.apply_write(caller, &Change::Check(*check), reply_op))
-                    .map(|()| Vec::new())
+                check_not_exists_result(self.apply_write(caller, &Change::Check(*check), reply_op)).map(|()| Vec::new())
             }
             Change::CheckStat(check, stat) => {
                 self.apply_write(caller, &Change::Check(*check), reply_op)?;
@@ -422,8 +415,7 @@ impl Model {
             ephemeral_owner,
             ..Stat::default()
         };
-        let node =
-            Node { stat, data: create.data.map(Into::into), acl: acl.into(), kind, children_created: 0 };
+        let node = Node { stat, data: create.data.map(Into::into), acl: acl.into(), kind, children_created: 0 };
         if !matches!(reply_op, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
             node.stat().write(&mut out);
         }
@@ -498,9 +490,8 @@ impl Model {
         if self.sessions.remove(&id).is_none() {
             return;
         }
-        let is_owned = |path: &&[u8]| {
-            self.node_at(path, u64::MAX).is_some_and(|node| node.stat.ephemeral_owner as u64 == id)
-        };
+        let is_owned =
+            |path: &&[u8]| self.node_at(path, u64::MAX).is_some_and(|node| node.stat.ephemeral_owner as u64 == id);
         let ephemerals: Vec<Vec<u8>> = self.paths().filter(is_owned).map(<[u8]>::to_vec).collect();
         ephemerals.iter().for_each(|path| self.unlink(path));
     }
@@ -528,12 +519,7 @@ impl Model {
         }
     }
 
-    fn execute_query(
-        &self,
-        query: &[u8],
-        zxid: u64,
-        out: &mut Vec<u8>,
-    ) -> Result<Result<(), i32>, DecodeError> {
+    fn execute_query(&self, query: &[u8], zxid: u64, out: &mut Vec<u8>) -> Result<Result<(), i32>, DecodeError> {
         let (session, rest) = query.split_first_chunk::<8>().ok_or(DecodeError::Truncated)?;
         let (ids, rest) = AuthIds::take(rest).ok_or(DecodeError::Truncated)?;
         let mut reader = Reader::new(rest);
@@ -546,8 +532,7 @@ impl Model {
         if opcode == op::GET_EPHEMERALS {
             let is_owned = |node: &Rc<Node>| node.stat.ephemeral_owner == i64::from_be_bytes(*session);
             let ephemerals = self.nodes.keys().filter(|path| self.node_at(path, zxid).is_some_and(is_owned));
-            let ephemerals: Vec<&Vec<u8>> =
-                ephemerals.filter(|ephemerals| ephemerals.starts_with(path)).collect();
+            let ephemerals: Vec<&Vec<u8>> = ephemerals.filter(|ephemerals| ephemerals.starts_with(path)).collect();
             out.put_i32(ephemerals.len() as i32);
             ephemerals.iter().for_each(|path| out.put_bytes(path));
             return Ok(Ok(()));
@@ -566,9 +551,8 @@ impl Model {
         match opcode {
             op::GET_DATA => out.put_nullable(node.data.as_deref()),
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let names = descendants()
-                    .map(|child| &child[key(path).len() + 1..])
-                    .filter(|name| !name.contains(&b'/'));
+                let names =
+                    descendants().map(|child| &child[key(path).len() + 1..]).filter(|name| !name.contains(&b'/'));
                 let names: Vec<&[u8]> = names.collect();
                 out.put_i32(names.len() as i32);
                 names.iter().for_each(|name| out.put_bytes(name));
@@ -602,9 +586,7 @@ impl Model {
             (_, None) if exists => event::NONE,
             (_, None) => event::DELETED,
             (WatchKind::Data, Some(node)) if node.stat.mzxid > since_zxid as i64 => event::DATA_CHANGED,
-            (WatchKind::Children, Some(node)) if node.stat.pzxid > since_zxid as i64 => {
-                event::CHILDREN_CHANGED
-            }
+            (WatchKind::Children, Some(node)) if node.stat.pzxid > since_zxid as i64 => event::CHILDREN_CHANGED,
             _ => event::NONE,
         }
     }

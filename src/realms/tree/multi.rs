@@ -92,9 +92,7 @@ impl Tree {
                     write_header(opcode, code::OK, &mut effects.reply);
                     self.write_result(opcode, &result, &mut effects.reply);
                 }
-                Err(err) => {
-                    multi.failed = Some((multi.count, err, change.path().unwrap_or_default().to_vec()))
-                }
+                Err(err) => multi.failed = Some((multi.count, err, change.path().unwrap_or_default().to_vec())),
             }
             multi.count += 1;
             multi.offset = record.len() - parts.rest().len();

@@ -91,10 +91,7 @@ impl<'a> Node<'a> {
             0 => NodeKind::Persistent,
             1 => NodeKind::Ephemeral { session: self.u64_at(FIXED_BYTES) },
             2 => NodeKind::Container,
-            3 => NodeKind::Ttl {
-                ttl_ms: self.u64_at(FIXED_BYTES),
-                written_at: Nanos(self.u64_at(FIXED_BYTES + 8)),
-            },
+            3 => NodeKind::Ttl { ttl_ms: self.u64_at(FIXED_BYTES), written_at: Nanos(self.u64_at(FIXED_BYTES + 8)) },
             kind => unreachable!("no node is of kind {kind}"),
         }
     }

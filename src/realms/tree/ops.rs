@@ -132,13 +132,11 @@ pub mod code {
 /// Whether a client's command can grow the tree, because it is or contains a create, `setData` or `setACL`.
 pub fn adds_data(kind: u8, payload: &[u8]) -> bool {
     use op::*;
-    let is_growing =
-        |change: &Change<'_>| matches!(change, Change::Create(_) | Change::SetData(_) | Change::SetAcl(_));
+    let is_growing = |change: &Change<'_>| matches!(change, Change::Create(_) | Change::SetData(_) | Change::SetAcl(_));
     match opcode_of(kind) {
         CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | CREATE_IF_NOT_EXISTS | SET_DATA | SET_ACL => true,
         MULTI => AuthIds::take(payload).is_some_and(|(_, record)| {
-            MultiOps::new(record)
-                .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_growing(&change)))
+            MultiOps::new(record).any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_growing(&change)))
         }),
         _ => false,
     }
@@ -207,8 +205,7 @@ pub enum Change<'a> {
 impl<'a> Change<'a> {
     /// Decodes the request record for an opcode. Returns `None` if the opcode is not a single write or check.
     pub fn read(opcode: i32, reader: &mut Reader<'a>) -> Result<Option<Change<'a>>> {
-        let versioned =
-            |reader: &mut Reader<'a>| Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? });
+        let versioned = |reader: &mut Reader<'a>| Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? });
         Ok(Some(match opcode {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
                 Change::Create(Create {
@@ -221,16 +218,12 @@ impl<'a> Change<'a> {
                 })
             }
             op::DELETE => Change::Delete(versioned(reader)?),
-            op::SET_DATA => Change::SetData(SetData {
-                path: reader.bytes()?,
-                data: reader.bytes()?,
-                version: reader.i32()?,
-            }),
-            op::SET_ACL => Change::SetAcl(SetAcl {
-                path: reader.bytes()?,
-                acl: reader.acl_vector()?,
-                version: reader.i32()?,
-            }),
+            op::SET_DATA => {
+                Change::SetData(SetData { path: reader.bytes()?, data: reader.bytes()?, version: reader.i32()? })
+            }
+            op::SET_ACL => {
+                Change::SetAcl(SetAcl { path: reader.bytes()?, acl: reader.acl_vector()?, version: reader.i32()? })
+            }
             op::CHECK => Change::Check(versioned(reader)?),
             op::CHECK_NOT_EXISTS => Change::CheckAbsent(versioned(reader)?),
             op::CHECK_STAT => Change::CheckStat(versioned(reader)?, Stat::read(reader)?),
@@ -337,8 +330,7 @@ impl<'a> MultiOps<'a> {
             _ => match Change::read(opcode, &mut self.reader)?.ok_or(DecodeError::BadMultiOp(opcode))? {
                 // ZooKeeper rejects invalid flags, a null ACL and a null path during decoding.
                 Change::Create(create)
-                    if create.op != op::CREATE_TTL
-                        && (!(0..=4).contains(&create.flags) || create.acl.is_none()) =>
+                    if create.op != op::CREATE_TTL && (!(0..=4).contains(&create.flags) || create.acl.is_none()) =>
                 {
                     return Err(DecodeError::BadMultiOp(opcode));
                 }

@@ -52,8 +52,7 @@ impl Tree {
             op::MULTI => return self.precheck_multi(&request, record, position, budget, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
-                let change =
-                    Change::read(code, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(code))?;
+                let change = Change::read(code, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(code))?;
                 (self.check_change(&request, &change), change.path())
             }
         };
@@ -143,9 +142,7 @@ impl Tree {
             Change::SetData(_) => check_permission(path, perm::WRITE),
             Change::SetAcl(set) => check_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN)),
             Change::Check(check) => self.check(request, check).map(|_| false),
-            Change::CheckAbsent(check) => {
-                keeper::check_not_exists_result(self.check(request, check)).map(|()| false)
-            }
+            Change::CheckAbsent(check) => keeper::check_not_exists_result(self.check(request, check)).map(|()| false),
             Change::CheckStat(check, stat) => self.check_stat(request, check, stat).map(|_| false),
             Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS),
             Change::DeleteTree(..) => {

@@ -39,9 +39,8 @@ impl Tree {
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) {
         let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
-        let mut prefetch_with_parent = |path: &[u8]| {
-            [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher))
-        };
+        let mut prefetch_with_parent =
+            |path: &[u8]| [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher));
         let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
         let session = match command.envelope.kind {
             kind::CLOSE_SESSION => command.envelope.session,
@@ -71,9 +70,8 @@ impl Tree {
         if matches!(opcode, Ok(internal_op::PRECHECK))
             && let Ok((_, opcode, record)) = precheck::decode_record(record)
         {
-            let prefetch_with_parent = |path: &[u8]| {
-                [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher))
-            };
+            let prefetch_with_parent =
+                |path: &[u8]| [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher));
             return match opcode {
                 op::MULTI => MultiOps::new(record)
                     .take(PREFETCH_NODES_MAX)
@@ -90,10 +88,8 @@ impl Tree {
         }
         let Some(path) = first_path(record) else { return };
         prefetch_node(path, prefetcher);
-        if matches!(opcode, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA))
-        {
-            let [from, end] =
-                [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
+        if matches!(opcode, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA)) {
+            let [from, end] = [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
             // Prefetch only the start of the listing. A long listing continues on a read view.
             let nodes = &self.store.tables[table::NODES];
             prefetcher.add_range(

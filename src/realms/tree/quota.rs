@@ -45,9 +45,7 @@ impl QuotaStats {
         let mut text = format!("count={},bytes={}", self.count, self.bytes);
         if self.byte_hard_limit != -1 || self.count_hard_limit != -1 {
             text.push('=');
-            for (name, value) in
-                [("byteHardLimit", self.byte_hard_limit), ("countHardLimit", self.count_hard_limit)]
-            {
+            for (name, value) in [("byteHardLimit", self.byte_hard_limit), ("countHardLimit", self.count_hard_limit)] {
                 if value != -1 {
                     text += &format!(";{name}={value}");
                 }
@@ -100,11 +98,8 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     let (Some(limits), Some(stats)) = (read_stats(LIMITS_NODE), read_stats(STATS_NODE)) else {
         return Ok(());
     };
-    let exceeds =
-        |delta: i64, used: i64, limit: i64| delta != 0 && limit > -1 && used.wrapping_add(delta) > limit;
-    if exceeds(count, stats.count, limits.count_hard_limit)
-        || exceeds(bytes, stats.bytes, limits.byte_hard_limit)
-    {
+    let exceeds = |delta: i64, used: i64, limit: i64| delta != 0 && limit > -1 && used.wrapping_add(delta) > limit;
+    if exceeds(count, stats.count, limits.count_hard_limit) || exceeds(bytes, stats.bytes, limits.byte_hard_limit) {
         return Err(code::QUOTA_EXCEEDED);
     }
     Ok(())
@@ -133,8 +128,7 @@ pub fn count_step(store: &mut Store) -> bool {
     store.work.add(count * work::COUNT_COST);
     store.spend((NODES_PER_TURN - visits) * WRITES_PER_TURN / NODES_PER_TURN);
     let (count, bytes) = root_bytes.map_or((0, 0), |root_bytes| (count + 1, bytes + root_bytes));
-    let usage =
-        QuotaStats { count: count as i64, bytes: bytes as i64, count_hard_limit: -1, byte_hard_limit: -1 };
+    let usage = QuotaStats { count: count as i64, bytes: bytes as i64, count_hard_limit: -1, byte_hard_limit: -1 };
     write_stats(store, &scan.stats_path, &usage);
     add_usage(store, &scan.stats_path, scan.bytes, 1);
     true
@@ -144,8 +138,7 @@ pub fn count_step(store: &mut Store) -> bool {
 /// zxid of the stats znode, and fire no watches.
 pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     if count > 0 && target_path(path, STATS_NODE).is_some() {
-        store.usage_scan =
-            Some(UsageScan { stats_path: path.to_vec(), bytes, cursor: QueryCursor::default() });
+        store.usage_scan = Some(UsageScan { stats_path: path.to_vec(), bytes, cursor: QueryCursor::default() });
     } else {
         add_usage(store, path, bytes, count);
     }

@@ -91,12 +91,7 @@ impl From<i32> for QueryError {
 type QueryResult = Result<(), QueryError>;
 
 impl Tree {
-    pub(super) fn execute_query(
-        &self,
-        query: &[u8],
-        budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> Progress {
+    pub(super) fn execute_query(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let start_len = out.len();
         let start = budget.resume.as_ref().map_or(start_len, |cursor| cursor.start);
         if budget.resume.is_none() {
@@ -113,10 +108,7 @@ impl Tree {
         if out.len() - start > RESPONSE_BYTES_MAX {
             result = Err(code::SYSTEM_ERROR.into());
         }
-        budget.spend(
-            QUERY_BASE_VISITS + self.store.work.visits_since(work_start),
-            out.len().saturating_sub(start_len),
-        );
+        budget.spend(QUERY_BASE_VISITS + self.store.work.visits_since(work_start), out.len().saturating_sub(start_len));
         let error_code = match result {
             Ok(progress) => return progress,
             Err(QueryError::Code(code)) => code,
@@ -157,8 +149,7 @@ impl Tree {
             op::GET_DATA => self.get_data(required_path(WatchedPath::read(&mut reader)?)?, ids, out)?,
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
                 let path = required_path(WatchedPath::read(&mut reader)?)?;
-                let cursor =
-                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
                 let Some(node) = self.get_children(path, ids, cursor, &mut budget.visits, out)? else {
                     return Ok(Progress::Pending);
                 };
@@ -168,39 +159,28 @@ impl Tree {
             }
             op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(QueryError::Malformed)?, ids, out)?,
             op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                let cursor =
-                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.list(
-                    &ListRequest::read(opcode, &mut reader)?,
-                    ids,
-                    cursor,
-                    &mut budget.visits,
-                    out,
-                )? {
+                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.list(&ListRequest::read(opcode, &mut reader)?, ids, cursor, &mut budget.visits, out)? {
                     return Ok(Progress::Pending);
                 }
             }
             op::MULTI_READ | internal_op::KEEPER_MULTI_READ => {
-                let cursor =
-                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
                 if !self.multi_read(opcode, reader.rest(), ids, cursor, &mut budget.visits, out)? {
                     return Ok(Progress::Pending);
                 }
             }
             op::GET_EPHEMERALS => {
                 let prefix = reader.bytes()?.unwrap_or_default();
-                let cursor =
-                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.get_ephemerals(u64::from_be_bytes(*session), prefix, cursor, &mut budget.visits, out)
-                {
+                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.get_ephemerals(u64::from_be_bytes(*session), prefix, cursor, &mut budget.visits, out) {
                     return Ok(Progress::Pending);
                 }
             }
             op::GET_ALL_CHILDREN_NUMBER => {
                 let path = reader.bytes()?.ok_or(QueryError::Malformed)?;
                 self.authorized_node(path, perm::READ, ids)?;
-                let cursor =
-                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
                 if !self.store.count_descendants(path, cursor, &mut budget.visits) {
                     return Ok(Progress::Pending);
                 }
@@ -223,16 +203,8 @@ impl Tree {
                 }
             }
             internal_op::PRECHECK => {
-                let cursor =
-                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.precheck(
-                    u64::from_be_bytes(*session),
-                    ids,
-                    reader.rest(),
-                    cursor,
-                    &mut budget.visits,
-                    out,
-                )? {
+                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.precheck(u64::from_be_bytes(*session), ids, reader.rest(), cursor, &mut budget.visits, out)? {
                     return Ok(Progress::Pending);
                 }
             }
@@ -325,13 +297,10 @@ impl Tree {
             let path = part.path().ok_or(QueryError::Malformed)?;
             let is_done = match part {
                 MultiOp::GetData(_) => self.get_data(path, ids, out).map(|()| true),
-                MultiOp::Exists(_) => self
-                    .authorized_node(path, perm::READ, ids)
-                    .map(|node| node.stat().write(out))
-                    .map(|()| true),
-                MultiOp::GetChildren(_) => {
-                    self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some())
+                MultiOp::Exists(_) => {
+                    self.authorized_node(path, perm::READ, ids).map(|node| node.stat().write(out)).map(|()| true)
                 }
+                MultiOp::GetChildren(_) => self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some()),
                 MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out),
                 MultiOp::Change(_) => return Err(QueryError::Malformed),
             };
@@ -405,17 +374,14 @@ impl Tree {
         out: &mut Vec<u8>,
     ) -> QueryResult {
         let since_zxid = reader.i64()?;
-        let (data, exist, child) =
-            (reader.string_vector()?, reader.string_vector()?, reader.string_vector()?);
+        let (data, exist, child) = (reader.string_vector()?, reader.string_vector()?, reader.string_vector()?);
         let persistent = match opcode {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
         let is_paged = self.store.tables[table::NODES].evicted_count() > 0;
-        let heads =
-            is_paged.then(|| self.store.node_metas([data, exist, child].into_iter().flat_map(strings)));
-        let header =
-            |path| heads.as_ref().map_or_else(|| self.node_meta(path).ok(), |heads| heads.get(path).copied());
+        let heads = is_paged.then(|| self.store.node_metas([data, exist, child].into_iter().flat_map(strings)));
+        let header = |path| heads.as_ref().map_or_else(|| self.node_meta(path).ok(), |heads| heads.get(path).copied());
         let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
             Ok(()) => event,
             Err(_) => event::NONE,

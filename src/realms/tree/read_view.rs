@@ -38,10 +38,9 @@ impl Tree {
             | op::FILTERED_LIST
             | op::LIST_WITH_DATA
             | op::LIST_RECURSIVE
-            | internal_op::KEEPER_MULTI_READ => Some(Arc::new(ReadView {
-                tree: Tree::from_store(self.store.view(), self.zxid),
-                visits_per_turn,
-            })),
+            | internal_op::KEEPER_MULTI_READ => {
+                Some(Arc::new(ReadView { tree: Tree::from_store(self.store.view(), self.zxid), visits_per_turn }))
+            }
             _ => None,
         }
     }

@@ -30,8 +30,7 @@ impl ServerSpec {
             None => (value, None),
         };
         let first = peer.split('|').next().unwrap_or_default().trim();
-        let format_error =
-            || invalid("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
+        let format_error = || invalid("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
         let (host, ports) = match first.strip_prefix('[').and_then(|v6| v6.split_once("]:")) {
             Some((host, ports)) => (host, ports),
             None => first.split_once(':').ok_or_else(format_error)?,
@@ -39,9 +38,7 @@ impl ServerSpec {
         let parts: Vec<&str> = ports.split(':').map(str::trim).collect();
         let (ports, is_voter) = match parts[..] {
             [quorum, election] => ([quorum, election], true),
-            [quorum, election, role] if role.eq_ignore_ascii_case("participant") => {
-                ([quorum, election], true)
-            }
+            [quorum, election, role] if role.eq_ignore_ascii_case("participant") => ([quorum, election], true),
             [quorum, election, role] if role.eq_ignore_ascii_case("observer") => ([quorum, election], false),
             _ => return Err(format_error()),
         };
@@ -50,9 +47,7 @@ impl ServerSpec {
         };
         let client = client.map(|text| {
             let (host, port) = text.rsplit_once(':').unwrap_or((WILDCARD_HOST, text));
-            port.parse()
-                .map(|port| (host.to_owned(), port))
-                .map_err(|_| invalid("the client port must be a number"))
+            port.parse().map(|port| (host.to_owned(), port)).map_err(|_| invalid("the client port must be a number"))
         });
         let server = ServerSpec { id, host: host.to_owned(), port, is_voter, client: client.transpose()? };
         match Member::is_valid_address(&server.address()) {
@@ -90,11 +85,7 @@ mod tests {
         assert_eq!(parse("zk3:2888:3888;10.0.0.3:2181").client, Some(("10.0.0.3".into(), 2181)));
         let multi_address = parse("[fd00::3]:2888:3888|zk3:2889:3889");
         assert_eq!(multi_address.address(), "[fd00::3]:2888");
-        assert_eq!(
-            ServerSpec::parse(" 7", "h:1:2").unwrap().id,
-            NodeId(7),
-            "a reconfig may leave the word out"
-        );
+        assert_eq!(ServerSpec::parse(" 7", "h:1:2").unwrap().id, NodeId(7), "a reconfig may leave the word out");
         for (key, value) in [
             ("server.0", "h:1:2"),
             ("server.256", "h:1:2"),

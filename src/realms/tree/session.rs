@@ -64,11 +64,7 @@ impl Sessions {
     /// does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
         const COUNTER_MASK: u64 = (1 << 56) - 1;
-        let count = if self.last_id == 0 {
-            (wall_ms << 16) & COUNTER_MASK
-        } else {
-            (self.last_id + 1) & COUNTER_MASK
-        };
+        let count = if self.last_id == 0 { (wall_ms << 16) & COUNTER_MASK } else { (self.last_id + 1) & COUNTER_MASK };
         // The counter alone makes ids unique. The top byte only shows which node opened the session.
         let NodeId(node) = owner.node();
         let node = if node == TTL_MARKER { 0 } else { node };
@@ -127,8 +123,7 @@ impl Session {
     /// Decodes a record, or returns `None` if it is malformed.
     pub fn decode(record: &[u8]) -> Option<Session> {
         let (record, flag @ ([] | [1])) = record.split_first_chunk::<RECORD_BYTES>()? else { return None };
-        let u64_at =
-            |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().expect("eight bytes"));
+        let u64_at = |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().expect("eight bytes"));
         let (timeout, _) = record.split_first_chunk::<4>()?;
         Some(Session {
             timeout_ms: u32::from_le_bytes(*timeout),

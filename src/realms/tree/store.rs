@@ -450,8 +450,7 @@ impl Store {
         visits: &mut usize,
         mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
     ) -> bool {
-        let from =
-            if cursor.key.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&cursor.key[..]) };
+        let from = if cursor.key.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&cursor.key[..]) };
         for (key, record_buf) in self.tables[NODES].ascend(from) {
             if !key.starts_with(prefix) {
                 break;
@@ -488,12 +487,7 @@ impl Store {
     }
 
     /// Visits a znode's children after the name `after`, until `visitor` returns false.
-    pub fn children_after(
-        &self,
-        path: &[u8],
-        after: &[u8],
-        mut visitor: impl FnMut(&[u8], Node<'_>) -> bool,
-    ) {
+    pub fn children_after(&self, path: &[u8], after: &[u8], mut visitor: impl FnMut(&[u8], Node<'_>) -> bool) {
         let prefix = paths::children_prefix(path);
         let from = [&prefix, after].concat();
         let mut name = Vec::new();

@@ -393,11 +393,7 @@ fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     world.tree.on_become_leader(Nanos(0));
     due_commands.clear();
     world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
-    assert_eq!(
-        due_commands.len(),
-        EXPIRING_NODES_MAX / 20,
-        "the mean of all sessions is 19, as one has none"
-    );
+    assert_eq!(due_commands.len(), EXPIRING_NODES_MAX / 20, "the mean of all sessions is 19, as one has none");
     let proposed = due_commands.len();
     world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
     assert_eq!(due_commands.len(), proposed, "until those have ended");

@@ -4,8 +4,7 @@ use quorate_base::Nanos;
 
 use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
 use super::{
-    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes,
-    path_to_key,
+    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes, path_to_key,
 };
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects};
@@ -63,14 +62,7 @@ struct Mutation {
 }
 
 impl Mutation {
-    fn new(
-        now: Nanos,
-        action: Action,
-        flags: u8,
-        path: &[u8],
-        node: &Node<'_>,
-        old: Option<&Node<'_>>,
-    ) -> Mutation {
+    fn new(now: Nanos, action: Action, flags: u8, path: &[u8], node: &Node<'_>, old: Option<&Node<'_>>) -> Mutation {
         let flags = flags & flag::REFRESH;
         let (mut event, mut stored) = (Vec::new(), Vec::new());
         Event::begin(&mut event, action, flags, now.0);
@@ -109,16 +101,9 @@ impl V2 {
     }
 
     /// Builds a node at the next index, with the given TTL.
-    fn new_node<'a>(
-        &self,
-        ctx: &ApplyContext,
-        ttl_s: Option<u64>,
-        kind: NodeKind,
-        value: &'a [u8],
-    ) -> Node<'a> {
+    fn new_node<'a>(&self, ctx: &ApplyContext, ttl_s: Option<u64>, kind: NodeKind, value: &'a [u8]) -> Node<'a> {
         let next = self.index + 1;
-        let node =
-            Node { kind, created_index: next, modified_index: next, expires_at: 0, expires_ms: 0, value };
+        let node = Node { kind, created_index: next, modified_index: next, expires_at: 0, expires_ms: 0, value };
         let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX)) else { return node };
         let expires_at = ctx.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
         Node { expires_at, expires_ms: ctx.wall_ms + ttl_s * 1000, ..node }
@@ -140,12 +125,7 @@ impl V2 {
         let refreshed = old.filter(|_| flags & flag::REFRESH != 0);
         let is_dir = flags & flag::DIR != 0;
         let (kind, value) = if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
-        let node = self.new_node(
-            ctx,
-            change.ttl_s,
-            kind,
-            refreshed.filter(|_| !is_dir).map_or(value, |old| old.value),
-        );
+        let node = self.new_node(ctx, change.ttl_s, kind, refreshed.filter(|_| !is_dir).map_or(value, |old| old.value));
         let step = Mutation::new(ctx.ticks, action, flags, &path, &node, old.as_ref());
         let mut parent_record = Vec::new();
         self.new_node(ctx, None, NodeKind::Dir, &[]).encode(&mut parent_record);
@@ -165,8 +145,7 @@ impl V2 {
         }
         check_conditions(change, &old)?;
         let value = if flags & flag::REFRESH != 0 { old.value } else { change.value };
-        let node =
-            Node { created_index: old.created_index, ..self.new_node(ctx, change.ttl_s, old.kind, value) };
+        let node = Node { created_index: old.created_index, ..self.new_node(ctx, change.ttl_s, old.kind, value) };
         Ok(Mutation::new(ctx.ticks, action, flags, path, &node, Some(&old)))
     }
 
@@ -176,8 +155,7 @@ impl V2 {
         if old.is_dir() && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0) {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
-        if flags & flag::RECURSIVE == 0 && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some()
-        {
+        if flags & flag::RECURSIVE == 0 && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some() {
             return Err((code::NOT_EMPTY, path.to_vec()));
         }
         check_conditions(change, &old)?;
@@ -195,8 +173,7 @@ impl V2 {
     pub(super) fn expire(&mut self, ctx: &ApplyContext, expiry: &[u8], effects: &mut Effects) {
         let key = expiry.get(8..).unwrap_or_default();
         let node = self.node(key).filter(|_| self.tables[EXPIRIES].contains(expiry));
-        let Some(mutation) = node.map(|node| self.deletion(ctx, Action::Expire, &key_to_path(key), &node))
-        else {
+        let Some(mutation) = node.map(|node| self.deletion(ctx, Action::Expire, &key_to_path(key), &node)) else {
             return reply::write_status(&mut effects.reply, Status::Ok, self.index);
         };
         self.count_action(Action::Expire, false);

@@ -122,15 +122,7 @@ impl<'a> Change<'a> {
         let (prev_value, value) = rest.split_at_checked(read_u32(header, 8))?;
         let ttl_s = Some(read_u64(header, 12)).filter(|ttl| *ttl != u64::MAX);
         let action = Action::from_byte(header[0])?;
-        Some(Change {
-            action,
-            flags: header[1],
-            ttl_s,
-            path,
-            value,
-            prev_index: read_u64(header, 20),
-            prev_value,
-        })
+        Some(Change { action, flags: header[1], ttl_s, path, value, prev_index: read_u64(header, 20), prev_value })
     }
 }
 
@@ -169,13 +161,7 @@ impl<'a> Query<'a> {
         let kind = [QueryKind::Node, QueryKind::Event, QueryKind::Stats]
             .into_iter()
             .find(|candidate| *candidate as u8 == header[0])?;
-        Some(Query {
-            kind,
-            flags: header[1],
-            path,
-            wait_index: read_u64(header, 2),
-            live_index: read_u64(header, 10),
-        })
+        Some(Query { kind, flags: header[1], path, wait_index: read_u64(header, 2), live_index: read_u64(header, 10) })
     }
 }
 
@@ -202,14 +188,8 @@ pub struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    pub const ROOT: Node<'static> = Node {
-        kind: NodeKind::Dir,
-        created_index: 0,
-        modified_index: 0,
-        expires_at: 0,
-        expires_ms: 0,
-        value: &[],
-    };
+    pub const ROOT: Node<'static> =
+        Node { kind: NodeKind::Dir, created_index: 0, modified_index: 0, expires_at: 0, expires_ms: 0, value: &[] };
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind as u8);
@@ -261,12 +241,7 @@ impl<'a> Event<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Option<Event<'a>> {
         let (header, nodes) = bytes.split_first_chunk::<10>()?;
-        Some(Event {
-            action: Action::from_byte(header[0])?,
-            flags: header[1],
-            now: read_u64(header, 2),
-            nodes,
-        })
+        Some(Event { action: Action::from_byte(header[0])?, flags: header[1], now: read_u64(header, 2), nodes })
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = (&'a [u8], Node<'a>)> + use<'a> {
@@ -297,8 +272,7 @@ impl<'a> Event<'a> {
         let is_dir_deleted = matches!(self.action, Action::Delete | Action::Expire) && node.is_dir();
         self.flags & flag::REFRESH == 0
             && (event_path == path
-                || recursive
-                    && strip_ancestor(event_path, path).is_some_and(|rest| !is_live || !is_hidden(rest))
+                || recursive && strip_ancestor(event_path, path).is_some_and(|rest| !is_live || !is_hidden(rest))
                 || is_dir_deleted && strip_ancestor(path, event_path).is_some())
     }
 }

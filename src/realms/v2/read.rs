@@ -11,12 +11,7 @@ use crate::{Progress, QueryBudget, QueryCursor};
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl V2 {
-    pub(super) fn execute_query(
-        &self,
-        query: &[u8],
-        budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> Progress {
+    pub(super) fn execute_query(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         match Query::decode(query) {
             None => reply::write_status(out, Status::Malformed, self.index),
             Some(query) if query.kind == QueryKind::Node => return self.list(&query, budget, out),
@@ -56,8 +51,7 @@ impl V2 {
                 (start, [&prefix[..], &[0]].concat())
             }
         };
-        while let Some((key, record)) =
-            self.tables[NODES].first_from(&next).filter(|(key, _)| key.starts_with(&prefix))
+        while let Some((key, record)) = self.tables[NODES].first_from(&next).filter(|(key, _)| key.starts_with(&prefix))
         {
             if budget.visits == 0 {
                 budget.resume = Some(QueryCursor { start, key: next, ..QueryCursor::default() });
@@ -66,8 +60,7 @@ impl V2 {
             budget.spend(1, record.len());
             let (mut key, node) = (key.to_vec(), ops::Node::decode(record));
             let path = key_to_path(&key);
-            let name =
-                path.iter().rposition(|byte| *byte == b'/').map_or(&path[..], |slash| &path[slash + 1..]);
+            let name = path.iter().rposition(|byte| *byte == b'/').map_or(&path[..], |slash| &path[slash + 1..]);
             let is_hidden = name.first() == Some(&b'_');
             match node.filter(|_| !is_hidden) {
                 Some(node) if node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0 => {
@@ -116,9 +109,7 @@ impl V2 {
             budget.spend(1, 0);
             let is_live = query.live_index > 0 && decode_index(&key.to_vec()) >= query.live_index;
             let event = Event::decode(event);
-            event.is_some_and(|event| {
-                event.matches_watch(query.path, query.flags & flag::RECURSIVE != 0, is_live)
-            })
+            event.is_some_and(|event| event.matches_watch(query.path, query.flags & flag::RECURSIVE != 0, is_live))
         });
         let start = reply::begin(out);
         out.extend_from_slice(result.map_or(&[], |(_, event)| event));

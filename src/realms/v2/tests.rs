@@ -39,11 +39,8 @@ fn event(action: Action, paths: &[&str]) -> Response {
 fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Response, Vec<u8>, usize) {
     let command = Command { envelope: Envelope { kind, ..Envelope::default() }, payload };
     let (mut effects, mut turns) = (Effects::new(true), 1);
-    while realm.apply(
-        &ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() },
-        &command,
-        &mut effects,
-    ) == Progress::Pending
+    while realm.apply(&ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() }, &command, &mut effects)
+        == Progress::Pending
     {
         assert!(realm.is_partially_applied());
         turns += 1;
@@ -63,10 +60,7 @@ fn apply_change(realm: &mut V2, change: &Change<'_>) -> Response {
 }
 
 fn set(realm: &mut V2, path: &str) {
-    assert!(matches!(
-        apply_change(realm, &change(Action::Set, 0, path, "v")),
-        Response::Event(Action::Set, _)
-    ));
+    assert!(matches!(apply_change(realm, &change(Action::Set, 0, path, "v")), Response::Event(Action::Set, _)));
 }
 
 fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64) -> Response {
@@ -91,10 +85,7 @@ fn lists_omit_hidden_nodes_and_recurse_on_request() {
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/_y", 0), event(Action::Get, &["/a/_y", "/a/_y/z"]));
     let not_a_directory = Response::Error(code::NOT_A_DIRECTORY, "/ab".into());
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/ab/c/d", 0), not_a_directory);
-    assert_eq!(
-        run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0),
-        Response::Error(code::NOT_FOUND, "/a/q".into())
-    );
+    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0), Response::Error(code::NOT_FOUND, "/a/q".into()));
 }
 
 /// Expiries are proposed in order, even if a new one precedes one that was already proposed.
@@ -118,14 +109,10 @@ fn nodes_expire_on_time_and_once() {
     apply_change(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
     assert_eq!(due_commands(&mut realm, 3).len(), 3, "earlier deadlines are checked again");
     set(&mut realm, "/kept");
-    let changes: Vec<_> =
-        expiries.iter().map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1).collect();
+    let changes: Vec<_> = expiries.iter().map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1).collect();
     assert_eq!(changes, [b"".to_vec(), b"\0/soon".to_vec()], "one was given another life");
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/late", 0), Response::NeedsClock);
-    assert_eq!(
-        run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0),
-        event(Action::Get, &["/late"])
-    );
+    assert_eq!(run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0), event(Action::Get, &["/late"]));
     realm.on_become_leader(Nanos(0));
     assert_eq!(realm.next_deadline(), Nanos(2 * SECOND), "a new leader proposes all");
 }
@@ -151,8 +138,7 @@ fn a_thousand_events_are_kept() {
     for n in 0..EVENTS_MAX + 5 {
         set(&mut realm, if n % 2 == 0 { "/even/a" } else { "/odd/_h/b" });
     }
-    let cleared =
-        Response::Error(code::EVENT_INDEX_CLEARED, "the requested history has been cleared [6/5]".into());
+    let cleared = Response::Error(code::EVENT_INDEX_CLEARED, "the requested history has been cleared [6/5]".into());
     assert_eq!(run_query(&realm, QueryKind::Event, 0, "/even/a", 5), cleared);
     let odd = event(Action::Set, &["/odd/_h/b", "/odd/_h/b"]);
     assert_eq!(run_query(&realm, QueryKind::Event, flag::RECURSIVE, "", 6), odd);

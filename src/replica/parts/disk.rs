@@ -44,8 +44,7 @@ impl DiskState {
     /// if the index has advanced.
     pub fn update(&mut self, first_missing: Option<Index>) -> bool {
         let previous = self.durable;
-        self.durable =
-            first_missing.map_or(self.written, |missing| missing.prev().min(self.written)).max(self.base);
+        self.durable = first_missing.map_or(self.written, |missing| missing.prev().min(self.written)).max(self.base);
         self.durable > previous
     }
 

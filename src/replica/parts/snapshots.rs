@@ -63,10 +63,7 @@ impl Snapshots {
         let newest = self.verified.last().map(|snapshot| snapshot.index);
         let next = self.verified.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
         let should_keep = |index| index <= base || [next, newest].contains(&Some(index)) || in_use(index);
-        self.verified
-            .extract_if(.., |snapshot| !should_keep(snapshot.index))
-            .map(|snapshot| snapshot.index)
-            .collect()
+        self.verified.extract_if(.., |snapshot| !should_keep(snapshot.index)).map(|snapshot| snapshot.index).collect()
     }
 
     pub fn take_leftovers(&mut self) -> Vec<Index> {
@@ -188,8 +185,7 @@ impl Retention {
     /// The highest allowed base of the log, given the slowest member's `min_match`.
     pub fn max_base(&self, min_match: Index) -> Index {
         // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly forever.
-        let fetch_limit =
-            self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
+        let fetch_limit = self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
         min_match.max(self.lag_floor).min(fetch_limit)
     }
 }

@@ -116,11 +116,7 @@ fn an_implausibly_high_epoch_is_ignored() {
         cluster.deliver(leader, member, msg);
     }
     assert_eq!((cluster.leader(), cluster.node(leader).promised()), (leader, epoch_before));
-    assert!(
-        cluster.log_lines.iter().any(|line| line.contains("implausibly far ahead")),
-        "{:?}",
-        cluster.log_lines
-    );
+    assert!(cluster.log_lines.iter().any(|line| line.contains("implausibly far ahead")), "{:?}", cluster.log_lines);
 }
 
 /// If nodes accepted only the members in their own log, this cluster would never elect a leader again.
@@ -182,10 +178,7 @@ impl Cluster {
             Msg::FetchDelta { epoch, index, since: Index(0), offset: 0 },
         ];
         requests.into_iter().any(|request| node.on_message(now, from, request).is_some())
-            || node
-                .effects
-                .iter()
-                .any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
+            || node.effects.iter().any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
     }
 
     /// Whether the sender can raise the node's epoch with a forged configuration, within ten seconds.
@@ -193,11 +186,7 @@ impl Cluster {
         let config = Membership::new(vec![Member::new(from.id, from.incarnation, Role::Voter, "")]);
         (0..100).any(|_| {
             self.run(100);
-            self.deliver(
-                target,
-                from,
-                Msg::Membership { epoch: Epoch(99), index: Index(99), config: config.clone() },
-            );
+            self.deliver(target, from, Msg::Membership { epoch: Epoch(99), index: Index(99), config: config.clone() });
             self.deliver(target, from, Msg::Append(Append { epoch: Epoch(99), ..Append::default() }));
             self.node(target).promised() >= Epoch(99)
         })
@@ -207,9 +196,7 @@ impl Cluster {
         self.isolated = vec![NodeId(3)];
         self.run(5_000);
         for role in [Role::Learner, Role::Voter] {
-            self.change_config(|config| {
-                config.with_member(Member::new(NODE_4.id, NODE_4.incarnation, role, ""))
-            });
+            self.change_config(|config| config.with_member(Member::new(NODE_4.id, NODE_4.incarnation, role, "")));
         }
     }
 }
@@ -237,8 +224,7 @@ fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
         } else if round % 100 == 0 {
             cluster.isolated.clear();
         }
-        let connected: Vec<NodeId> =
-            (1..=3).map(NodeId).filter(|id| !cluster.isolated.contains(id)).collect();
+        let connected: Vec<NodeId> = (1..=3).map(NodeId).filter(|id| !cluster.isolated.contains(id)).collect();
         cluster.run(100);
         for id in connected {
             cluster.deliver(id, NODE_4, forged_membership());
@@ -318,15 +304,10 @@ fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
         cluster.exchange_keys();
         for isolated in [vec![joiner], vec![]] {
             cluster.isolated = isolated;
-            assert!(
-                !cluster.accepts_forged_config(joiner, removed)
-                    && !cluster.accepts_forged_config(joiner, NODE_4)
-            );
+            assert!(!cluster.accepts_forged_config(joiner, removed) && !cluster.accepts_forged_config(joiner, NODE_4));
         }
     }
-    cluster.change_config(|config| {
-        config.with_member(Member::new(joiner, Incarnation::UNKNOWN, Role::Learner, ""))
-    });
+    cluster.change_config(|config| config.with_member(Member::new(joiner, Incarnation::UNKNOWN, Role::Learner, "")));
     assert_eq!(cluster.node(joiner).commit(), cluster.node(NODE_1.id).commit());
     assert!(!cluster.node(joiner).is_joining());
 }
@@ -337,9 +318,7 @@ fn only_the_node_at_its_address_can_act_as_a_new_member() {
         let mut cluster = cluster_with_keys();
         cluster.nodes[..3].iter_mut().for_each(|node| node.set_key(NODE_4, super::keys::key(9)));
         cluster.isolated = vec![NODE_4.id];
-        cluster.change_config(|config| {
-            config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, ""))
-        });
+        cluster.change_config(|config| config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, "")));
         for isolated in [vec![NODE_4.id], vec![]] {
             cluster.isolated = isolated;
             assert!(
@@ -350,10 +329,7 @@ fn only_the_node_at_its_address_can_act_as_a_new_member() {
         }
         cluster.exchange_keys();
         cluster.run(1_000);
-        assert_eq!(
-            cluster.node(NODE_1.id).config().member(NODE_4.id).unwrap().key,
-            Some(super::keys::key(4))
-        );
+        assert_eq!(cluster.node(NODE_1.id).config().member(NODE_4.id).unwrap().key, Some(super::keys::key(4)));
     }
 }
 

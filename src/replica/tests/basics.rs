@@ -172,12 +172,8 @@ fn deferred_read_fails_when_leader_steps_down() {
         }
         cluster.step();
     }
-    let new_leader = cluster
-        .nodes
-        .iter()
-        .find(|node| node.is_leader() && node.node_id() != old_leader)
-        .expect("elected")
-        .node_id();
+    let new_leader =
+        cluster.nodes.iter().find(|node| node.is_leader() && node.node_id() != old_leader).expect("elected").node_id();
     assert!(cluster.node(new_leader).leader_epoch().is_none());
     cluster.node(new_leader).read(now, 7);
     cluster.isolated = vec![old_leader, new_leader];
@@ -327,11 +323,7 @@ fn leader_without_bootstrap_config_commits() {
     let recovered = RecoveredState {
         hard_state: HardState { promised: Epoch(1), incarnation: Incarnation(4), ..HardState::default() },
         headers: batches.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect(),
-        configs: batches
-            .iter()
-            .filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG))
-            .cloned()
-            .collect(),
+        configs: batches.iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).cloned().collect(),
         leftover_snapshots: vec![],
         stateless: false,
     };
@@ -359,11 +351,7 @@ fn leader_without_bootstrap_config_commits() {
         replica.on_message(
             Nanos(3),
             from,
-            Msg::VoteResponse {
-                epoch,
-                granted: true,
-                report: LogReport { last_entry, ..LogReport::default() },
-            },
+            Msg::VoteResponse { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
         );
     }
     assert!(replica.is_leader());

@@ -43,8 +43,7 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     sent_messages(&mut sender);
     sender.on_message(Nanos(1), NODE_1, Msg::SnapshotRequest { epoch: Epoch(1), above: Index(0) });
     let offers = sent_messages(&mut sender);
-    let mut offer =
-        offers.into_iter().find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. })).unwrap();
+    let mut offer = offers.into_iter().find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. })).unwrap();
     if let Msg::SnapshotOffer { length, .. } = &mut offer {
         *length = 2 * install::PART_BYTES as u64; // The order stage normally fills in the length.
     }
@@ -53,18 +52,10 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     receiver.on_load_failed(Nanos(1), Index(0), "it is damaged");
     sent_messages(&mut receiver);
     receiver.on_message(Nanos(2), NODE_1, offer);
-    assert!(
-        sent_messages(&mut receiver)
-            .iter()
-            .any(|msg| matches!(msg, Msg::FetchSnapshot { index: Index(6), .. }))
-    );
+    assert!(sent_messages(&mut receiver).iter().any(|msg| matches!(msg, Msg::FetchSnapshot { index: Index(6), .. })));
     assert_eq!(receiver.leader(), None, "an offer does not make its sender the leader");
     let bytes = vec![0; install::PART_BYTES];
-    receiver.on_message(
-        Nanos(3),
-        NODE_1,
-        Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes },
-    );
+    receiver.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes });
 }
 
 /// Seed 52003770: the lost batch had added a member, and the node went on without it.
@@ -85,20 +76,10 @@ fn possible_lost_config_change_blocks_rebase() {
     assert!(!node.rebase_past_lost_slot(Nanos(1)), "not even if no node can be elected");
 
     let (epoch, config) = (Epoch(1), Membership::with_voters(4));
-    let offer = Msg::SnapshotOffer {
-        epoch,
-        is_leader: true,
-        base,
-        length: 8,
-        config: config.clone(),
-        config_index: Index(3),
-    };
+    let offer =
+        Msg::SnapshotOffer { epoch, is_leader: true, base, length: 8, config: config.clone(), config_index: Index(3) };
     node.on_message(Nanos(2), NODE_1, offer);
-    node.on_message(
-        Nanos(3),
-        NODE_1,
-        Msg::SnapshotPart { epoch, index: base.index, offset: 0, bytes: vec![0; 8] },
-    );
+    node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch, index: base.index, offset: 0, bytes: vec![0; 8] });
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.on_snapshot_loaded(Nanos(5), base);
     assert_eq!((node.log().base(), node.config()), (base, &config));
@@ -164,21 +145,11 @@ fn lost_slot_below_snapshot_does_not_block_progress() {
     node.on_snapshot_saved(Nanos(1), base);
     assert!(node.next_base(0, true).is_none(), "nothing says yet that it is committed");
     let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: 8,
-        config,
-        config_index: Index(0),
-    };
+    let offer =
+        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
     let bytes = vec![0; 8];
-    node.on_message(
-        Nanos(3),
-        NODE_1,
-        Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes },
-    );
+    node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes });
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.on_snapshot_loaded(Nanos(5), base);
     assert_eq!((node.durable(), node.log().first_missing()), (Index(8), None));
@@ -193,13 +164,8 @@ fn unloadable_snapshot_is_requested_again() {
     let append = |node: &mut Replica| {
         let chain = node.log().chain(node.last_index()).unwrap();
         let prev = LogPosition { index: node.last_index(), epoch: Epoch(1), chain };
-        let msg = Msg::Append(Append {
-            epoch: Epoch(1),
-            read_round: 2,
-            prev,
-            needs_response: true,
-            ..Append::default()
-        });
+        let msg =
+            Msg::Append(Append { epoch: Epoch(1), read_round: 2, prev, needs_response: true, ..Append::default() });
         node.on_message(Nanos(1), NODE_1, msg);
         let effects: Vec<Effect> = node.poll_effects().collect();
         effects.iter().any(|e| matches!(e, Effect::Send { msg: Msg::SnapshotRequest { .. }, .. }))
@@ -218,15 +184,9 @@ fn replica_with_losses(cluster: &Cluster, id: u8, base: usize, slots: &[SlotStat
     if base > 0 {
         hard_state.base = Base::from_header(batches[base - 1].header());
     }
-    let headers =
-        batches[base..].iter().map(|batch| Some(*batch.header())).zip(slots.iter().copied()).collect();
-    let recovered = RecoveredState {
-        hard_state,
-        headers,
-        configs: vec![],
-        leftover_snapshots: vec![],
-        stateless: base > 0,
-    };
+    let headers = batches[base..].iter().map(|batch| Some(*batch.header())).zip(slots.iter().copied()).collect();
+    let recovered =
+        RecoveredState { hard_state, headers, configs: vec![], leftover_snapshots: vec![], stateless: base > 0 };
     let mut node = Replica::new(template.options(), recovered, Nanos(0));
     (1..=3).filter(|&other| other != id).for_each(|other| node.on_link_up(Nanos(0), NodeId(other)));
     node
@@ -282,25 +242,15 @@ fn election_deadlock_is_reported_once() {
     let (present, unknown) = (SlotState::Present, SlotState::Unknown { torn: false });
     let mut cluster = Cluster::new(3);
     cluster.nodes = vec![
-        replica_with_losses(
-            &cluster,
-            1,
-            0,
-            &[present, present, present, present, unknown, present, present, present],
-        ),
+        replica_with_losses(&cluster, 1, 0, &[present, present, present, present, unknown, present, present, present]),
         replica_with_losses(&cluster, 2, 6, &[present, present]),
         replica_with_losses(&cluster, 3, 0, &[present, present, present]),
     ];
     cluster.run(20_000);
-    assert_eq!(
-        cluster.log_lines.len(),
-        cluster.nodes.iter().filter(|node| node.election_deadlock().is_some()).count()
-    );
+    assert_eq!(cluster.log_lines.len(), cluster.nodes.iter().filter(|node| node.election_deadlock().is_some()).count());
     assert!(!cluster.log_lines.is_empty(), "a node reports the impasse");
     for line in &cluster.log_lines {
-        for text in
-            ["node 1 has lost batch 5", "node 2 has lost the snapshot", "node 3 ends at batch 3", "restore"]
-        {
+        for text in ["node 1 has lost batch 5", "node 2 has lost the snapshot", "node 3 ends at batch 3", "restore"] {
             assert!(line.contains(text), "{line}");
         }
     }
@@ -309,8 +259,7 @@ fn election_deadlock_is_reported_once() {
     cluster.isolated = vec![NodeId(3)];
     cluster.run(20_000);
     assert!(
-        cluster.log_lines.len() > lines_before
-            && cluster.log_lines[lines_before].contains("node 3 does not answer"),
+        cluster.log_lines.len() > lines_before && cluster.log_lines[lines_before].contains("node 3 does not answer"),
         "{:?}",
         cluster.log_lines
     );

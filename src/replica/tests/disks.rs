@@ -10,8 +10,7 @@ use super::*;
 fn requested_batch_is_sent_after_disk_read() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.on_message(Nanos(1), NODE_1, Msg::BatchRequest { index: Index(5) });
-    let starts_fetch =
-        |effect: &Effect| matches!(effect, Effect::Store(StoreIn::Fetch { from: Index(5), .. }));
+    let starts_fetch = |effect: &Effect| matches!(effect, Effect::Store(StoreIn::Fetch { from: Index(5), .. }));
     assert!(node.poll_effects().any(|effect| starts_fetch(&effect)));
     node.on_fetched(Nanos(2), 1, &batches[4..5]);
     node.evict(Index(9));
@@ -50,9 +49,8 @@ fn a_candidate_that_loses_its_state_does_not_lead() {
     let (first, second) = (NodeId(old_leader.0 % 3 + 1), NodeId((old_leader.0 + 1) % 3 + 1));
     cluster.node(first).on_link_down(now, old_leader, true);
     cluster.node(second).on_link_down(now, old_leader, true);
-    let find_candidate = |cluster: &Cluster| {
-        cluster.nodes.iter().find(|node| node.candidate_epoch().is_some()).map(Replica::node_id)
-    };
+    let find_candidate =
+        |cluster: &Cluster| cluster.nodes.iter().find(|node| node.candidate_epoch().is_some()).map(Replica::node_id);
     while find_candidate(&cluster).is_none() {
         assert!(cluster.step());
     }
@@ -70,24 +68,14 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     append_from_leader(&mut node, &batches[7..]);
     let base = Base::from_header(batches[5].header());
     let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: 8,
-        config,
-        config_index: Index(0),
-    };
+    let offer =
+        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
     let deadline = node.deadline();
     node.on_tick(deadline);
     assert!(node.is_campaigning());
     let bytes = vec![0; 8];
-    node.on_message(
-        deadline,
-        NODE_1,
-        Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes },
-    );
+    node.on_message(deadline, NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes });
     node.on_message(deadline, NODE_1, Msg::PreVoteResponse { epoch: Epoch(2), granted: true });
     assert_eq!((node.promised(), node.candidate_epoch()), (Epoch(1), None));
 }
@@ -100,21 +88,11 @@ fn batches_in_a_fetched_snapshot_count_as_received() {
     append_from_leader(&mut node, &batches[7..]);
     let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
     let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: 8,
-        config,
-        config_index: Index(0),
-    };
+    let offer =
+        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
     let bytes = vec![0; 8];
-    node.on_message(
-        Nanos(3),
-        NODE_1,
-        Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes },
-    );
+    node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes });
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.on_snapshot_loaded(Nanos(5), base);
     node.on_log_reset(Nanos(6));
@@ -131,14 +109,8 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     let base = Base::from_header(batches[5].header());
     let starts_fetch = |node: &mut Replica, now: Nanos| {
         let config = Membership::with_voters(3);
-        let offer = Msg::SnapshotOffer {
-            epoch: Epoch(1),
-            is_leader: true,
-            base,
-            length: 8,
-            config,
-            config_index: Index(0),
-        };
+        let offer =
+            Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
         node.on_message(now, NODE_1, offer);
         let is_fetch = |effect| matches!(effect, Effect::Send { msg: Msg::FetchSnapshot { .. }, .. });
         node.poll_effects().any(is_fetch)
@@ -188,14 +160,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     let append = |prev: &quorate_journal::Batch, batches: &[quorate_journal::Batch]| {
         let prev = LogPosition { index: prev.index(), epoch: prev.header().epoch, chain: prev.chain() };
         let batches = batches.to_vec();
-        Msg::Append(Append {
-            epoch: Epoch(1),
-            read_round: 2,
-            prev,
-            needs_response: true,
-            batches,
-            ..Append::default()
-        })
+        Msg::Append(Append { epoch: Epoch(1), read_round: 2, prev, needs_response: true, batches, ..Append::default() })
     };
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.on_message(Nanos(1), NODE_1, append(&batches[7], &[]));
@@ -207,8 +172,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
 
     // After a restart the node does not know which leader it followed, but its log shows that it was another one.
     let (mut node, _) = damaged_replica(&[], &[]);
-    let other =
-        BatchBuilder::default().seal(ClusterId(7), Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
+    let other = BatchBuilder::default().seal(ClusterId(7), Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
     node.on_message(Nanos(1), second, append(&batches[6], &[other]));
     assert!(halt_reason(node.poll_effects().collect()).unwrap().contains("another node and node 3"));
 }
@@ -245,8 +209,7 @@ fn a_follower_with_a_slow_disk_receives_new_batches() {
     cluster.run(300);
     let node = cluster.node(slow_follower);
     assert_eq!((node.commit(), node.last_index(), node.durable()), (Index(101), Index(101), Index(1)));
-    let peer_index =
-        cluster.node(leader).peers.iter().position(|peer| peer.id == slow_follower).expect("a member");
+    let peer_index = cluster.node(leader).peers.iter().position(|peer| peer.id == slow_follower).expect("a member");
     assert_eq!(cluster.node(leader).peers[peer_index].match_index, Index(1), "only durable batches count");
     for _ in 0..400 {
         cluster.propose(leader);

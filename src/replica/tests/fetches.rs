@@ -19,18 +19,13 @@ fn parts_in_flight_are_limited_by_the_disk() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
     let (config, length) = (Membership::with_voters(3), 40 * PART_BYTES as u64 - 5);
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer.clone());
     assert_eq!(requested_parts(&mut node), (0..16).collect::<Vec<_>>());
     let deliver_part = |node: &mut Replica, part_number: u64| {
         let offset = part_number * PART_BYTES as u64;
         let bytes = vec![part_number as u8; PART_BYTES.min((length - offset) as usize)];
-        node.on_message(
-            Nanos(3),
-            NODE_1,
-            Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset, bytes },
-        );
+        node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset, bytes });
         let chunk = |effect| match effect {
             Effect::Store(StoreIn::SnapshotChunk { offset, .. }) => Some(offset / PART_BYTES as u64),
             _ => None,
@@ -99,25 +94,12 @@ fn late_last_snapshot_part_blocks_appends() {
     let next = BatchBuilder::default().seal(ClusterId(7), Epoch(1), Index(9), last.chain(), 0, 5, Nanos(9));
     let prev = LogPosition { index: last.index(), epoch: Epoch(1), chain: last.chain() };
     let append = |batches| {
-        Msg::Append(Append {
-            epoch: Epoch(1),
-            read_round: 1,
-            prev,
-            needs_response: true,
-            batches,
-            ..Append::default()
-        })
+        Msg::Append(Append { epoch: Epoch(1), read_round: 1, prev, needs_response: true, batches, ..Append::default() })
     };
     let base = Base { index: Index(12), ..Base::from_header(last.header()) };
     let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: 8,
-        config,
-        config_index: Index(0),
-    };
+    let offer =
+        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
     let after_timeout = Nanos(3 * node.options.timing.election_timeout.0);
     node.on_message(after_timeout, NODE_1, append(vec![]));
@@ -137,14 +119,8 @@ fn new_leader_keeps_the_snapshot_it_is_loading() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.snapshots.on_state_lost();
     let (base, config) = (Base::from_header(batches[5].header()), Membership::with_voters(3));
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: 8,
-        config,
-        config_index: Index(0),
-    };
+    let offer =
+        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
     let part = Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes: vec![0; 8] };
     node.on_message(Nanos(3), NODE_1, part);

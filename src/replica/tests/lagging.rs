@@ -26,8 +26,7 @@ fn cluster_with_lagging_follower() -> (Cluster, NodeId, NodeId, NodeId) {
 #[test]
 fn batches_read_for_lagging_follower_survive_full_cache() {
     let (mut cluster, leader, lagging, _) = cluster_with_lagging_follower();
-    cluster.disk =
-        (1..=41).map(|index| cluster.node(leader).batch(Index(index)).expect("in memory").clone()).collect();
+    cluster.disk = (1..=41).map(|index| cluster.node(leader).batch(Index(index)).expect("in memory").clone()).collect();
     cluster.node(leader).options.cache_bytes = 0;
     cluster.node(leader).evict(Index(41));
     assert!(cluster.node(leader).batch(Index(40)).is_none());
@@ -81,11 +80,7 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
         from,
         Msg::AppendResponse { epoch, read_round: 0, received, durable, snapshot, lease_ms: 0, capacity: 0 },
     );
-    assert_eq!(
-        node.peers[peer_index].mode,
-        crate::peer::ReplicationMode::Snapshot(Index(20)),
-        "it fetches that"
-    );
+    assert_eq!(node.peers[peer_index].mode, crate::peer::ReplicationMode::Snapshot(Index(20)), "it fetches that");
     // Regression: leadership was repeatedly offered to a node with a full disk, which blocked writes each time.
     assert_eq!(
         node.transfer_leadership(now, lagging),

@@ -66,11 +66,7 @@ fn a_refused_connection_does_not_release_a_follower_from_the_lease() {
         cluster.node(follower).on_link_down(last_contact, leader, true);
     }
     cluster.run(700);
-    assert!(
-        cluster.nodes.iter().all(|node| node.node_id() == leader || !node.is_leader()),
-        "{:?}",
-        cluster.now
-    );
+    assert!(cluster.nodes.iter().all(|node| node.node_id() == leader || !node.is_leader()), "{:?}", cluster.now);
     cluster.run(1200);
     assert_ne!(cluster.leader(), leader);
 }
@@ -97,11 +93,9 @@ fn a_restarted_node_waits_before_it_votes() {
     cluster.isolated = vec![leader];
     // Follower A restarts and knows no leader. Follower B requests its vote.
     cluster.nodes[follower_a.0 as usize - 1].lease_contact = LeaseContact::at_start(now);
-    let (epoch, last_entry) =
-        (Epoch(cluster.node(follower_b).promised().0 + 1), cluster.node(follower_b).last_entry());
+    let (epoch, last_entry) = (Epoch(cluster.node(follower_b).promised().0 + 1), cluster.node(follower_b).last_entry());
     let sender = cluster.node(follower_b).member_id();
-    let vote_request =
-        Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: false, lost_index: None });
+    let vote_request = Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: false, lost_index: None });
     cluster.node(follower_a).state = State::Follower { leader: None };
     cluster.node(follower_a).on_message(now, sender, vote_request.clone());
     assert!(cluster.node(follower_a).promised() < epoch, "a lease from before the restart may still apply");
@@ -119,8 +113,7 @@ fn lease_blocks_vote_even_in_promised_epoch() {
     cluster.isolated = vec![leader];
     let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
     let (last_entry, sender) = (cluster.node(follower_b).last_entry(), cluster.node(follower_b).member_id());
-    let report =
-        Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
+    let report = Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
     cluster.node(follower_a).on_message(now, sender, report);
     assert_eq!(cluster.node(follower_a).promised(), epoch);
     let vote_request =
@@ -155,9 +148,7 @@ fn a_node_with_the_lease_off_is_not_bound() {
     assert!(!cluster.serves_read_locally(leader, 1));
     // The followers still confirm the read through a read round.
     cluster.run(10);
-    assert!(
-        cluster.reads.iter().any(|&(node_id, id, index)| (node_id, id) == (leader, 1) && index.is_some())
-    );
+    assert!(cluster.reads.iter().any(|&(node_id, id, index)| (node_id, id) == (leader, 1) && index.is_some()));
 }
 
 /// Seed 352: a read that arrived under the lease, but was processed after its expiry, scheduled immediate turns in an endless

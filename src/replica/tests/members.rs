@@ -25,9 +25,7 @@ impl Cluster {
             for effect in effects {
                 match effect {
                     Effect::Send { msg, .. } => responses.push(msg),
-                    Effect::Store(StoreIn::SaveHardState(hard_state)) => {
-                        node.on_hard_state_saved(now, &hard_state)
-                    }
+                    Effect::Store(StoreIn::SaveHardState(hard_state)) => node.on_hard_state_saved(now, &hard_state),
                     _ => {}
                 }
             }
@@ -40,9 +38,9 @@ fn learner(id: u8, incarnation: Incarnation) -> Step {
 }
 
 fn is_vote_granted(responses: &[Msg]) -> bool {
-    responses.iter().any(|msg| {
-        matches!(msg, Msg::VoteResponse { granted: true, .. } | Msg::PreVoteResponse { granted: true, .. })
-    })
+    responses
+        .iter()
+        .any(|msg| matches!(msg, Msg::VoteResponse { granted: true, .. } | Msg::PreVoteResponse { granted: true, .. }))
 }
 
 /// Regression: a wiped node followed the leader and replayed the entry that had made its former disk a learner. It took that
@@ -134,10 +132,7 @@ fn a_vote_is_for_an_incarnation() {
     let vote = Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: true, lost_index: None });
     let first = MemberId { id: NodeId(3), incarnation: Incarnation(3) };
     assert!(is_vote_granted(&cluster.responses_to(NodeId(5), first, vote.clone())));
-    assert!(
-        is_vote_granted(&cluster.responses_to(NodeId(5), first, vote.clone())),
-        "the same vote, asked for again"
-    );
+    assert!(is_vote_granted(&cluster.responses_to(NodeId(5), first, vote.clone())), "the same vote, asked for again");
     let second = MemberId { incarnation: OTHER_INCARNATION, ..first };
     assert!(!is_vote_granted(&cluster.responses_to(NodeId(5), second, vote)));
 }
@@ -187,10 +182,7 @@ fn rolled_back_disk_is_rejected() {
     }
     // A new disk of the same node has another incarnation, for which nothing is remembered.
     let new_state = PeerState { boot: BootCount(8), promised: Epoch(0), last_index: Index(0), max_level: 1 };
-    cluster
-        .node(leader)
-        .on_hello(MemberId { incarnation: OTHER_INCARNATION, ..sender }, new_state, None)
-        .unwrap();
+    cluster.node(leader).on_hello(MemberId { incarnation: OTHER_INCARNATION, ..sender }, new_state, None).unwrap();
 }
 
 /// If the founders were formatted separately, no node leads until all have connected. The log then records their incarnations.
@@ -201,10 +193,7 @@ fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     cluster.bootstrap(3, &Membership::new((1..=3).map(founder).collect()));
     cluster.isolated = vec![NodeId(3)];
     cluster.run(5_000);
-    assert!(
-        cluster.nodes.iter().all(|node| node.leader_epoch().is_none()),
-        "two of three would do for a wiped third"
-    );
+    assert!(cluster.nodes.iter().all(|node| node.leader_epoch().is_none()), "two of three would do for a wiped third");
     cluster.isolated.clear();
     cluster.run(5_000);
     let leader = cluster.leader();
@@ -235,8 +224,7 @@ fn membership_plan_survives_leader_change() {
     let removed = NodeId(leader.0 % 3 + 1);
     let now = cluster.now;
     cluster.isolated = vec![NodeId(4)];
-    let steps =
-        vec![learner(4, Incarnation::UNKNOWN), Step::Promote { id: NodeId(4) }, Step::Remove { id: removed }];
+    let steps = vec![learner(4, Incarnation::UNKNOWN), Step::Promote { id: NodeId(4) }, Step::Remove { id: removed }];
     let plan = cluster.node(leader).begin_plan(now, 0, steps.clone()).unwrap();
     assert_eq!(cluster.node(leader).begin_plan(now, 0, steps), Err(ProposeError::ChangePending));
     cluster.run(300);
@@ -263,14 +251,8 @@ fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
     let (leader, now) = (cluster.leader(), cluster.now);
     let node = cluster.node(leader);
     let remove = |id| Step::Remove { id: NodeId(id) };
-    assert_eq!(
-        node.begin_plan(now, 0, vec![remove(1), remove(2), remove(3)]),
-        Err(ProposeError::InvalidVoterChange)
-    );
-    assert_eq!(
-        node.begin_plan(now, 0, vec![Step::Promote { id: NodeId(9) }]),
-        Err(ProposeError::MemberNotReady)
-    );
+    assert_eq!(node.begin_plan(now, 0, vec![remove(1), remove(2), remove(3)]), Err(ProposeError::InvalidVoterChange));
+    assert_eq!(node.begin_plan(now, 0, vec![Step::Promote { id: NodeId(9) }]), Err(ProposeError::MemberNotReady));
     let join_steps = vec![learner(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
     let plan = node.begin_plan(now, 0, join_steps).unwrap();
     cluster.run(300);
@@ -307,11 +289,7 @@ fn a_member_learns_of_its_removal() {
         let removed = NodeId(leader.0 % 4 + 1);
         let outsider = MemberId { id: NodeId(9), incarnation: OTHER_INCARNATION };
         let config = Membership::new(vec![Member::new(outsider.id, OTHER_INCARNATION, Role::Voter, "")]);
-        cluster.responses_to(
-            removed,
-            outsider,
-            Msg::Membership { epoch: Epoch(99), index: Index(99), config },
-        );
+        cluster.responses_to(removed, outsider, Msg::Membership { epoch: Epoch(99), index: Index(99), config });
         assert!(!cluster.node(removed).is_removed());
         if is_isolated {
             cluster.isolated = vec![removed];
@@ -381,12 +359,8 @@ fn committed_config_reaches_superblock_once_locally_durable() {
     cluster.run(3_000);
     let slow_leader = cluster.leader();
     cluster.stalled_disk = Some(slow_leader);
-    let with_learner = cluster.node(slow_leader).config().with_member(Member::new(
-        NodeId(4),
-        Incarnation(4),
-        Role::Learner,
-        "",
-    ));
+    let with_learner =
+        cluster.node(slow_leader).config().with_member(Member::new(NodeId(4), Incarnation(4), Role::Learner, ""));
     let now = cluster.now;
     let index = cluster.node(slow_leader).propose_config(now, 0, &with_learner).unwrap();
     cluster.run(300);

@@ -25,19 +25,13 @@ fn cluster_after_power_loss(last: [Option<SlotState>; 3]) -> Cluster {
     cluster.nodes = (1u8..=3)
         .zip(last)
         .map(|(id, last)| {
-            let mut node =
-                cluster.new_replica(NodeId(id), Incarnation(id.into()), Membership::with_voters(3), 3);
+            let mut node = cluster.new_replica(NodeId(id), Incarnation(id.into()), Membership::with_voters(3), 3);
             let hard_state = HardState { promised: Epoch(1), ..node.hard_state() };
             let mut headers: Vec<_> =
                 batches[..7].iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect();
             headers.extend(last.map(|state| (Some(*batches[7].header()), state)));
-            let recovered = RecoveredState {
-                hard_state,
-                headers,
-                configs: vec![],
-                leftover_snapshots: vec![],
-                stateless: false,
-            };
+            let recovered =
+                RecoveredState { hard_state, headers, configs: vec![], leftover_snapshots: vec![], stateless: false };
             node = Replica::new(node.options.clone(), recovered, Nanos(0));
             (1..=3).filter(|&other| other != id).for_each(|other| node.on_link_up(Nanos(0), NodeId(other)));
             let intact_count = if last == Some(SlotState::Present) { 8 } else { 7 };
@@ -88,12 +82,7 @@ fn nothing_is_truncated_before_every_voter_has_responded() {
     let mut cluster = cluster_after_power_loss([TORN, TORN, INTACT]);
     cluster.isolated = vec![NodeId(3)];
     cluster.run(10_000);
-    assert!(
-        cluster
-            .nodes
-            .iter()
-            .all(|node| node.leader_epoch().is_none() && node.stats.lost_slots_truncated == 0)
-    );
+    assert!(cluster.nodes.iter().all(|node| node.leader_epoch().is_none() && node.stats.lost_slots_truncated == 0));
     cluster.isolated.clear();
     cluster.run(10_000);
     cluster.leader();
@@ -117,26 +106,16 @@ fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
         let batch = body.seal(ClusterId(7), Epoch(1), Index(1), Base::default().chain, 0, 0, Nanos(1));
         let hard_state = HardState { promised: Epoch(1), ..node.hard_state() };
         let headers = vec![(Some(*batch.header()), state)];
-        let recovered = RecoveredState {
-            hard_state,
-            headers,
-            configs: vec![],
-            leftover_snapshots: vec![],
-            stateless: false,
-        };
+        let recovered =
+            RecoveredState { hard_state, headers, configs: vec![], leftover_snapshots: vec![], stateless: false };
         let mut node = Replica::new(node.options.clone(), recovered, Nanos(0));
         node.on_tick(node.deadline());
         node.poll_effects().collect::<Vec<_>>()
     };
     let torn = restart_single_node(SlotState::Unknown { torn: true });
-    assert!(
-        torn.iter().any(|e| matches!(e, Effect::Store(StoreIn::Truncate { after: Index(0), .. }))),
-        "{torn:?}"
-    );
+    assert!(torn.iter().any(|e| matches!(e, Effect::Store(StoreIn::Truncate { after: Index(0), .. }))), "{torn:?}");
     let damaged = restart_single_node(SlotState::Unknown { torn: false });
-    assert!(
-        damaged.iter().any(|e| matches!(e, Effect::Halt(reason) if reason.contains("batch 1 is damaged")))
-    );
+    assert!(damaged.iter().any(|e| matches!(e, Effect::Halt(reason) if reason.contains("batch 1 is damaged"))));
 }
 
 /// Creates node 1 of `voters` in a resolve-only election for epoch 2. It has lost the body of the last of its eight batches.
@@ -161,9 +140,8 @@ fn candidate_in_epoch(epoch: u64, voters: u8, torn: bool, header: Option<BatchHe
     (2..=voters).for_each(|id| node.on_link_up(Nanos(0), NodeId(id)));
     node.on_tick(node.deadline());
     let epoch = Epoch(epoch);
-    (2..=voters / 2 + 1).for_each(|id| {
-        drop(node.on_message(Nanos(1), member_id(id), Msg::PreVoteResponse { epoch, granted: true }))
-    });
+    (2..=voters / 2 + 1)
+        .for_each(|id| drop(node.on_message(Nanos(1), member_id(id), Msg::PreVoteResponse { epoch, granted: true })));
     assert_eq!(node.promised(), epoch);
     (node, epoch)
 }
@@ -236,18 +214,13 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
         assert_eq!(epoch, Epoch(5));
         node.on_message(Nanos(2), member_id(2), present_response(3, 9));
         node.on_message(Nanos(3), member_id(2), Msg::BatchResponse { batch: last.clone() });
-        assert!(
-            node.log().is_unknown(Index(8)),
-            "one voter's copy alone may be one that was never committed"
-        );
+        assert!(node.log().is_unknown(Index(8)), "one voter's copy alone may be one that was never committed");
         match other {
             Some(batch) => {
                 node.on_message(Nanos(4), member_id(3), present_response(2, 8));
                 node.on_message(Nanos(5), member_id(3), Msg::BatchResponse { batch: batch.clone() });
             }
-            None => {
-                drop(node.on_message(Nanos(4), member_id(3), vote_response(epoch, 7, LogReport::default())))
-            }
+            None => drop(node.on_message(Nanos(4), member_id(3), vote_response(epoch, 7, LogReport::default()))),
         }
         assert_eq!((node.stats.lost_slots_replaced, node.stats.lost_slots_truncated), (1, 0));
         assert_eq!(node.log().chain(Index(8)), Some(last.chain()));

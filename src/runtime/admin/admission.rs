@@ -56,11 +56,7 @@ impl Admission {
         }
         let eviction = poll_fn(|cx| {
             waiter.waker.replace(Some(cx.waker().clone()));
-            if waiter.is_evicted.get() {
-                Poll::Ready(Err(ErrorKind::ConnectionAborted.into()))
-            } else {
-                Poll::Pending
-            }
+            if waiter.is_evicted.get() { Poll::Ready(Err(ErrorKind::ConnectionAborted.into())) } else { Poll::Pending }
         });
         let result = with_timeout(work.or(eviction)).await;
         self.waiters.borrow_mut().remove(&id);

@@ -43,17 +43,11 @@ impl Backend {
 
     /// Forwards a request to another node, and returns that node's response.
     pub async fn forward_to(&self, member: &Member, request_line: &str) -> Reply {
-        let response = match self
-            .peer_client
-            .query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT)
-            .await
+        let response = match self.peer_client.query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT).await
         {
             Ok(response) => response,
             Err(error) => {
-                return Reply::error(
-                    503,
-                    format!("the request was forwarded to node {}: {error}", member.id.0),
-                );
+                return Reply::error(503, format!("the request was forwarded to node {}: {error}", member.id.0));
             }
         };
         let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());
@@ -66,12 +60,10 @@ impl Backend {
         let (method, path, query) = (method.into(), path.into(), query.into());
         let request = Request { method, path, query, ..Request::default() };
         let reply = match routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route) {
-            Ok(Route::Command(command)) => {
-                match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
-                    Ok(response) => http::command_reply(response),
-                    Err(_) => Reply::json(202, json!({ "done": false })),
-                }
-            }
+            Ok(Route::Command(command)) => match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
+                Ok(response) => http::command_reply(response),
+                Err(_) => Reply::json(202, json!({ "done": false })),
+            },
             Ok(Route::Terminate(connection @ TerminationTarget::Connection { .. })) => {
                 self.terminate(&connection, "").await
             }

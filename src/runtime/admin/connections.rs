@@ -126,21 +126,15 @@ impl Backend {
         let peers = status.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
         let (local, results) =
-            zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT))
-                .await;
-        let unreachable: Vec<u8> = peers
-            .iter()
-            .zip(&results)
-            .filter(|(_, results)| results.is_err())
-            .map(|(member, _)| member.id.0)
-            .collect();
+            zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT)).await;
+        let unreachable: Vec<u8> =
+            peers.iter().zip(&results).filter(|(_, results)| results.is_err()).map(|(member, _)| member.id.0).collect();
         let reports: Vec<Value> = results.into_iter().flatten().chain([local]).collect();
         let mut doors: BTreeMap<&str, u64> = BTreeMap::new();
         for (door, count) in reports.iter().filter_map(|report| report["doors"].as_object()).flatten() {
             *doors.entry(door).or_default() += count.as_u64().unwrap_or(0);
         }
-        let mut rows: Vec<&Value> =
-            reports.iter().filter_map(|report| report["rows"].as_array()).flatten().collect();
+        let mut rows: Vec<&Value> = reports.iter().filter_map(|report| report["rows"].as_array()).flatten().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
         rows.truncate(ROWS_MAX);
         Reply::json(200, json!({ "rows": rows, "doors": doors, "silent": unreachable }))

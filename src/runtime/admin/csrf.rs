@@ -23,18 +23,16 @@ pub fn rejection_reason(
     // Prevent DNS rebinding, in which an attacker's domain resolves to this machine and so becomes same-origin. With TLS, the
     // certificate check prevents it.
     if !is_tls && from.ip().to_canonical().is_loopback() && !is_ip_or_localhost(host) {
-        return Some(format!(
-            "this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"
-        ));
+        return Some(format!("this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"));
     }
     if request.method == "GET" && permission != Permission::Operate {
         return None; // The same-origin policy hides the response from other sites.
     }
-    let is_same_origin = request.origin.as_deref().is_none_or(|origin| {
-        origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
-    });
-    let is_cross_site =
-        request.fetch_site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
+    let is_same_origin = request
+        .origin
+        .as_deref()
+        .is_none_or(|origin| origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host)));
+    let is_cross_site = request.fetch_site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
     let is_browser = request.origin.is_some() || request.fetch_site.is_some();
     if !is_same_origin || is_cross_site {
         Some("this request came from a page of another site; nothing was done".into())
@@ -64,21 +62,19 @@ mod tests {
 
     #[test]
     fn cross_site_requests_are_rejected() {
-        let check =
-            |method: &str, host: &str, origin: &str, site: &str, permission: Permission, from: &str| {
-                let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-                let (host, origin, site) = (non_empty(host), non_empty(origin), non_empty(site));
-                let request = Request {
-                    method: method.into(),
-                    host,
-                    origin,
-                    fetch_site: site,
-                    is_from_dashboard: true,
-                    ..Request::default()
-                };
-                rejection_reason(&request, permission, SocketAddr::new(from.parse().unwrap(), 9), false, true)
-                    .is_none()
+        let check = |method: &str, host: &str, origin: &str, site: &str, permission: Permission, from: &str| {
+            let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+            let (host, origin, site) = (non_empty(host), non_empty(origin), non_empty(site));
+            let request = Request {
+                method: method.into(),
+                host,
+                origin,
+                fetch_site: site,
+                is_from_dashboard: true,
+                ..Request::default()
             };
+            rejection_reason(&request, permission, SocketAddr::new(from.parse().unwrap(), 9), false, true).is_none()
+        };
         let (loopback, remote) = ("127.0.0.1", "10.0.0.7");
         use Permission::{Operate, View};
         for (method, host, origin, site, permission, from, is_allowed) in [

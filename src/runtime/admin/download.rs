@@ -40,9 +40,8 @@ pub struct Download {
 impl Download {
     pub async fn prepare(backend: &Backend) -> Result<Download, Reply> {
         if Arc::strong_count(&backend.downloads) > CONCURRENT_MAX {
-            let error = format!(
-                "{CONCURRENT_MAX} downloads are running at this node; try again later, or ask another member"
-            );
+            let error =
+                format!("{CONCURRENT_MAX} downloads are running at this node; try again later, or ask another member");
             return Err(Reply::error(503, error));
         }
         let permit = backend.downloads.clone();
@@ -58,11 +57,9 @@ impl Download {
                 }
             }
         };
-        let timeout_message =
-            "this node does not have its whole state in memory yet; try again, or ask another member";
-        let mut state = time::timeout(FREEZE_TIMEOUT, wait_for_state)
-            .await
-            .map_err(|_| Reply::error(503, timeout_message))?;
+        let timeout_message = "this node does not have its whole state in memory yet; try again, or ask another member";
+        let mut state =
+            time::timeout(FREEZE_TIMEOUT, wait_for_state).await.map_err(|_| Reply::error(503, timeout_message))?;
         loop {
             match state.size_calculator.advance(RECORDS_PER_TURN) {
                 Some(data_len) => return Ok(Download { cluster, state, data_len, _permit: permit }),

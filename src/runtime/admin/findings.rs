@@ -42,18 +42,12 @@ impl Finding {
 }
 
 /// Returns the findings, sorted by severity. `max_commit` is the highest commit index of any member.
-pub fn diagnose(
-    members: &[MemberStatus],
-    leader: Option<u64>,
-    max_commit: u64,
-    expiry_cutoff: &str,
-) -> Vec<Finding> {
+pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, expiry_cutoff: &str) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
     findings.check_quorum(members, leader);
     members.iter().for_each(|node| findings.check_member(node, max_commit, expiry_cutoff));
     findings.check_doors(members);
-    let mut versions: Vec<&str> =
-        members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
+    let mut versions: Vec<&str> = members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
     versions.sort_unstable();
     versions.dedup();
     if versions.len() > 1 {
@@ -75,8 +69,7 @@ impl Findings {
     }
 
     fn check_quorum(&mut self, members: &[MemberStatus], leader: Option<u64>) {
-        let voters: Vec<&MemberStatus> =
-            members.iter().filter(|node| node.member.role == Role::Voter).collect();
+        let voters: Vec<&MemberStatus> = members.iter().filter(|node| node.member.role == Role::Voter).collect();
         let reachable = voters.iter().filter(|node| node.report.is_ok()).count();
         let quorum = voters.len() / 2 + 1;
         let is_quorum_lost = reachable < quorum && !voters.is_empty();
@@ -171,10 +164,7 @@ impl Findings {
         if disk("lag_ms") >= SLOW_DISK_MS {
             self.add(
                 Severity::Warning,
-                format!(
-                    "The disk of node {id} is slow: a batch has waited for it for {} ms.",
-                    disk("lag_ms")
-                ),
+                format!("The disk of node {id} is slow: a batch has waited for it for {} ms.", disk("lag_ms")),
                 "Check whether other programs use the device of its data directory.",
             );
         }
@@ -195,8 +185,7 @@ impl Findings {
         }
         if checkpoint_stat("damaged_leaves") > 0 {
             let locations = status["damaged"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            let (count, locations) =
-                (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
+            let (count, locations) = (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
             self.add(
                 Severity::Warning,
                 format!("Node {id} cannot read {count} of its leaves: {locations}."),
@@ -235,10 +224,7 @@ impl Findings {
                 self.add(
                     Severity::Warning,
                     format!("A {kind} of node {id} expires at {expires_at}."),
-                    format!(
-                        "Renew {}: the node reloads it automatically.",
-                        cert["file"].as_str().unwrap_or_default()
-                    ),
+                    format!("Renew {}: the node reloads it automatically.", cert["file"].as_str().unwrap_or_default()),
                 );
             }
         }
@@ -248,11 +234,8 @@ impl Findings {
     fn check_doors(&mut self, members: &[MemberStatus]) {
         let mut problems: Vec<&Value> = Vec::new();
         for report in members.iter().filter_map(|node| node.report.as_ref().ok()) {
-            let unseen = report["troubles"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter(|problem| !problems.contains(problem));
+            let unseen =
+                report["troubles"].as_array().into_iter().flatten().filter(|problem| !problems.contains(problem));
             problems.extend(unseen.collect::<Vec<_>>());
         }
         for problem in problems {
@@ -289,15 +272,12 @@ mod tests {
         assert_eq!(findings_for(&[healthy(1), healthy(2), healthy(3)], Some(1)), []);
         let one_down = findings_for(&[healthy(1), healthy(2), unreachable_member(3)], Some(1));
         assert!(
-            one_down.len() == 1
-                && one_down[0].0 == Severity::Warning
-                && one_down[0].1.contains("one more voter"),
+            one_down.len() == 1 && one_down[0].0 == Severity::Warning && one_down[0].1.contains("one more voter"),
             "{one_down:?}"
         );
         let two_down = findings_for(&[healthy(1), unreachable_member(2), unreachable_member(3)], None);
         assert!(two_down.len() == 3 && two_down[0].1.contains("1 of 3 voters"), "{two_down:?}");
-        let deadlocked =
-            healthy_member(1, |report| report["status"]["impasse"] = "nobody can lead: why".into());
+        let deadlocked = healthy_member(1, |report| report["status"]["impasse"] = "nobody can lead: why".into());
         let deadlocked = findings_for(&[deadlocked, healthy(2), healthy(3)], None);
         assert_eq!(deadlocked, [(Severity::Critical, "Nobody can lead: why.".into())]);
         for (key, value, expected_text) in [
@@ -309,11 +289,7 @@ mod tests {
             ("disk", json!({ "full": true }), "is full"),
             ("disk", json!({ "state": 90, "state_max": 100 }), "has room for"),
             ("disk", json!({ "lag_ms": 700 }), "700 ms"),
-            (
-                "certificates",
-                json!([{ "what": "certificate", "file": "a.pem", "until": "2026-12-23T" }]),
-                "expires at",
-            ),
+            ("certificates", json!([{ "what": "certificate", "file": "a.pem", "until": "2026-12-23T" }]), "expires at"),
             ("files_refused", json!(["a.pem: it is empty"]), "previous version: a.pem"),
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
@@ -321,15 +297,13 @@ mod tests {
             let findings = findings_for(&[healthy(1), faulty, healthy(3)], Some(1));
             let expected = usize::from(!expected_text.is_empty());
             assert!(
-                findings.len() == expected
-                    && findings.iter().all(|one_down| one_down.1.contains(expected_text)),
+                findings.len() == expected && findings.iter().all(|one_down| one_down.1.contains(expected_text)),
                 "{key}: {findings:?}"
             );
         }
         let skewed = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
         assert!(findings_for(&[healthy(1), skewed, healthy(3)], Some(1))[0].1.contains("2.5 s behind"));
-        let alarm =
-            |id| healthy_member(id, |report| report["troubles"] = json!([["It is full.", "Empty it."]]));
+        let alarm = |id| healthy_member(id, |report| report["troubles"] = json!([["It is full.", "Empty it."]]));
         assert_eq!(
             findings_for(&[alarm(1), alarm(2), healthy(3)], Some(1)),
             [(Severity::Critical, "It is full.".into())]

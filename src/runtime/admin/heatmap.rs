@@ -41,8 +41,7 @@ impl Heatmap {
             self.columns.clear();
             self.newest_column = current_column;
         }
-        let missing =
-            if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
+        let missing = if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
         for _ in 0..missing.min(COLUMNS as u64) {
             if self.columns.len() == COLUMNS {
                 self.columns.pop_front();

@@ -113,9 +113,8 @@ pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply
     if rest.len() < body_len {
         return Ok(None);
     }
-    let header = |name| {
-        head.headers.get_all(name).next().map(|header| String::from_utf8_lossy(header).trim().to_owned())
-    };
+    let header =
+        |name| head.headers.get_all(name).next().map(|header| String::from_utf8_lossy(header).trim().to_owned());
     let (path, query) = head.target.split_once('?').unwrap_or((head.target, ""));
     // A download link cannot set a header, so the token may be a parameter. It is removed, because the query is logged.
     let (tokens, query): (Vec<_>, Vec<_>) = query.split('&').partition(|part| part.starts_with("token="));
@@ -159,9 +158,7 @@ pub fn readyz(status: Result<Status, String>) -> Reply {
             503,
             "waiting until the founding members are recorded in the log, which requires all of them to run\n",
         ),
-        (None, Some(_)) if lag > READY_LAG_MAX => {
-            Reply::text(503, format!("catching up, {lag} batches to go\n"))
-        }
+        (None, Some(_)) if lag > READY_LAG_MAX => Reply::text(503, format!("catching up, {lag} batches to go\n")),
         // Reads and deletions still work, so clients should still be sent here.
         (None, Some(leader)) if status.disk.rejects_writes => Reply::text(
             200,
@@ -277,11 +274,7 @@ pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
         ("disk_bound_bytes", "Size limit of the data directory.", status.disk.limit_bytes),
         ("disk_taken_bytes", "Space used by the data directory.", status.disk.used_bytes),
         ("state_bytes", "Size of a snapshot of the current state.", status.disk.state_bytes),
-        (
-            "state_max_bytes",
-            "Size of the largest state that fits on this node's disk.",
-            status.disk.state_bytes_max,
-        ),
+        ("state_max_bytes", "Size of the largest state that fits on this node's disk.", status.disk.state_bytes_max),
         (
             "disk_refuses",
             "1 on a leader that rejects writes that add data, because no majority has disk space for them.",
@@ -293,11 +286,7 @@ pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
             u64::from(status.disk.is_full),
         ),
         ("disk_owes_bytes", "Batches that wait in memory for this node's disk.", status.unwritten_bytes),
-        (
-            "disk_lag_ms",
-            "How long the oldest batch has waited for this node's disk.",
-            status.disk_lag.as_millis(),
-        ),
+        ("disk_lag_ms", "How long the oldest batch has waited for this node's disk.", status.disk_lag.as_millis()),
         ("life", "Boot number, which increases with each start of the node.", status.boot.0),
         ("elections", "Elections that this node began.", status.replica_stats.elections),
         ("repairs", "Damaged batches that were repaired from peers.", status.replica_stats.repairs),
@@ -322,12 +311,7 @@ pub fn write_expiry_gauges(text: &mut MetricsWriter, certificates: &[CertInfo]) 
             cert.file.display().to_string(),
             "Expiry time of a loaded certificate or revocation list, in seconds since 1970.",
         );
-        text.gauge(
-            "certificate_ends_seconds",
-            help,
-            &[("what", cert.kind), ("file", &file)],
-            expiry_ms / 1000,
-        );
+        text.gauge("certificate_ends_seconds", help, &[("what", cert.kind), ("file", &file)], expiry_ms / 1000);
     }
 }
 
@@ -349,10 +333,7 @@ mod tests {
             assert_eq!(parse(&text.as_bytes()[..end], 1000).unwrap(), None, "{end}");
         }
         let (request, len) = parse(text.as_bytes(), 1000).unwrap().unwrap();
-        assert_eq!(
-            (request.path.as_str(), request.query.as_str(), request.keep_alive),
-            ("/transfer", "to=2", true)
-        );
+        assert_eq!((request.path.as_str(), request.query.as_str(), request.keep_alive), ("/transfer", "to=2", true));
         assert_eq!(&text[len..], "GET");
         assert!(!parse_request("GET / HTTP/1.1\r\nConnection: close\r\n\r\n").keep_alive);
         assert!(!parse_request("GET / HTTP/1.0\r\n\r\n").keep_alive);
@@ -375,11 +356,8 @@ mod tests {
         assert_eq!(readyz(Ok(Status { applied: Index(5), ..healthy.clone() })).code, 503);
         assert_eq!(readyz(Ok(Status { leader_commit: Index(99_999), ..healthy.clone() })).code, 503);
         assert_eq!(readyz(Ok(Status { leader: None, ..healthy.clone() })).code, 503);
-        let deadlocked = Status {
-            leader: None,
-            election_deadlock: Some("nobody can lead: why".into()),
-            ..healthy.clone()
-        };
+        let deadlocked =
+            Status { leader: None, election_deadlock: Some("nobody can lead: why".into()), ..healthy.clone() };
         assert!(readyz(Ok(deadlocked.clone())).body.contains("nobody can lead"));
         assert!(status_reply(Ok(deadlocked), &FileStatus::default()).body.contains("nobody can lead"));
         let full = DiskStatus { is_full: true, ..DiskStatus::default() };

@@ -40,13 +40,7 @@ pub struct LatencyTrackers {
 
 impl LatencyTracker {
     fn new(source: LatencySource) -> LatencyTracker {
-        LatencyTracker {
-            source,
-            last_count: 0,
-            previous: None,
-            recent: VecDeque::new(),
-            heatmap: Heatmap::default(),
-        }
+        LatencyTracker { source, last_count: 0, previous: None, recent: VecDeque::new(), heatmap: Heatmap::default() }
     }
 
     /// Returns the number of operations since the last call.
@@ -116,15 +110,10 @@ impl LatencyTrackers {
     }
 
     pub fn to_json(&self) -> Value {
-        let list_json = |entries: &[LatencyTracker]| {
-            entries.iter().filter_map(LatencyTracker::to_json).collect::<Vec<_>>()
-        };
-        let kinds: Vec<_> = self
-            .doors
-            .iter()
-            .filter(|tracker| tracker.last_count > 0)
-            .map(|tracker| tracker.source.key)
-            .collect();
+        let list_json =
+            |entries: &[LatencyTracker]| entries.iter().filter_map(LatencyTracker::to_json).collect::<Vec<_>>();
+        let kinds: Vec<_> =
+            self.doors.iter().filter(|tracker| tracker.last_count > 0).map(|tracker| tracker.source.key).collect();
         json!({
             "kinds": kinds,
             "seconds": self.op_counts.len().min(WINDOW_SECS),
@@ -157,10 +146,8 @@ mod tests {
     fn only_the_last_seconds_are_shown() {
         let mut edges = [Latency::default(), Latency::default()];
         let latencies = edges.iter().map(Latency::published).collect();
-        let mut trackers = LatencyTrackers::new(
-            vec![LatencySource { key: ("toy", "write"), histograms: latencies }],
-            Vec::new(),
-        );
+        let mut trackers =
+            LatencyTrackers::new(vec![LatencySource { key: ("toy", "write"), histograms: latencies }], Vec::new());
         let mut tick = |millis: &[u64], now: u64| {
             for (edge, ms) in edges.iter_mut().zip(millis) {
                 edge.record_n(Nanos::from_millis(*ms), 10);
@@ -168,13 +155,8 @@ mod tests {
             }
             trackers.sample(now);
             let json = trackers.to_json();
-            let samples =
-                merge_histograms(json["doors"].as_array().unwrap().iter().map(|entry| &entry["took"]));
-            (
-                samples.len(),
-                samples.max() / 1_000_000,
-                json["past"].as_array().unwrap().last().unwrap().as_u64(),
-            )
+            let samples = merge_histograms(json["doors"].as_array().unwrap().iter().map(|entry| &entry["took"]));
+            (samples.len(), samples.max() / 1_000_000, json["past"].as_array().unwrap().last().unwrap().as_u64())
         };
         assert_eq!(tick(&[500, 5], 1), (20, 501, Some(20)));
         assert_eq!(tick(&[7], 3), (30, 501, Some(10)));

@@ -28,11 +28,7 @@ pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> 
     let mut steps = match (param("address"), param("role")) {
         (None, Some("voter")) => Vec::new(),
         (address, _) => {
-            vec![Step::AddLearner {
-                id,
-                incarnation,
-                address: validate_address(address.unwrap_or_default())?,
-            }]
+            vec![Step::AddLearner { id, incarnation, address: validate_address(address.unwrap_or_default())? }]
         }
     };
     steps.extend(is_voter.then_some(Step::Promote { id }));

@@ -7,15 +7,12 @@ use super::Backend;
 use super::http::Reply;
 use super::peer_client::PEER_TIMEOUT;
 
-const UNCONFIGURED: &str =
-    "this node is not configured for a move; set `move-from` and `move-servers` on every node";
+const UNCONFIGURED: &str = "this node is not configured for a move; set `move-from` and `move-servers` on every node";
 
 impl Backend {
     /// Returns the report of this node's mover.
     pub fn local_move_report(&self) -> Value {
-        self.mover
-            .as_ref()
-            .map_or(json!({ "phase": null, "trouble": UNCONFIGURED }), |mailbox| mailbox.report())
+        self.mover.as_ref().map_or(json!({ "phase": null, "trouble": UNCONFIGURED }), |mailbox| mailbox.report())
     }
 
     /// Returns the report of the leader's mover.
@@ -31,10 +28,9 @@ impl Backend {
 
     /// Returns the sampled mismatches and the seal's password. They are replicated, so any node can serve them.
     pub fn move_data(&self) -> Reply {
-        self.mover.as_ref().map_or_else(
-            || Reply::error(409, UNCONFIGURED),
-            |mailbox| Reply::json(200, mailbox.sensitive_data()),
-        )
+        self.mover
+            .as_ref()
+            .map_or_else(|| Reply::error(409, UNCONFIGURED), |mailbox| Reply::json(200, mailbox.sensitive_data()))
     }
 
     /// Submits a move command. If another node is the leader, forwards `request_line` to that node.

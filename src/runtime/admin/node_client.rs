@@ -78,9 +78,7 @@ impl NodeClient {
 
     pub async fn call(&self, request: AdminRequest) -> Result<AdminResponse, String> {
         let (timeout, timeout_message) = match request {
-            AdminRequest::ChangeMembers(_) => {
-                (PLAN_TIMEOUT, "the plan is still under way; /status shows its steps")
-            }
+            AdminRequest::ChangeMembers(_) => (PLAN_TIMEOUT, "the plan is still under way; /status shows its steps"),
             _ => (TIMEOUT, "the node does not answer"),
         };
         let request_id = self.last_request_id.get() + 1;

@@ -61,11 +61,9 @@ impl Backend {
     pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, String> {
         let status = self.node_client.cached_status().await?;
         let peers = status.other_members();
-        let mut reports =
-            self.peer_client.query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT).await;
+        let mut reports = self.peer_client.query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT).await;
         reports.push(Ok(json!({ "hour": self.trackers.borrow().heatmap(component, op) })));
-        let heatmaps =
-            reports.iter().filter_map(|reports| reports.as_ref().ok()).map(|reports| &reports["hour"]);
+        let heatmaps = reports.iter().filter_map(|reports| reports.as_ref().ok()).map(|reports| &reports["hour"]);
         Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
     }
 
@@ -74,11 +72,9 @@ impl Backend {
         let status = self.node_client.cached_status().await?;
         let local = self.local_status().await?;
         let (config, is_me) = (&status.config, |id: NodeId| id == status.node);
-        let mut reports =
-            self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
+        let mut reports = self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
         let to_status = |member: &Member| {
-            let reports =
-                if is_me(member.id) { Ok(local.clone()) } else { reports.next().expect("each was asked") };
+            let reports = if is_me(member.id) { Ok(local.clone()) } else { reports.next().expect("each was asked") };
             MemberStatus { member: member.clone(), report: reports }
         };
         let mut statuses: Vec<MemberStatus> = config.members().iter().map(to_status).collect();
@@ -184,8 +180,7 @@ fn rate(report: &Value, tracker: &Value) -> f64 {
 /// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent batches. The remaining client
 /// latency comes from edges, queues and forwarding to the leader.
 fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
-    let leader_status =
-        statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
+    let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
     let mean = |samples: Vec<&Value>| {
         let latency = merge_histograms(samples.into_iter());
         (!latency.is_empty()).then(|| latency.mean() / 1e9)
@@ -196,8 +191,7 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
     };
     let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
     let trackers = reports.flat_map(|reports| reports["paces"]["doors"].as_array().into_iter().flatten());
-    let total =
-        mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["took"]).collect())?;
+    let total = mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["took"]).collect())?;
     let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
     let disk = disk.min(commit);
     let rest = (total - commit - apply).max(0.0);
@@ -209,8 +203,7 @@ fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
     for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
         for tracker in report["paces"]["doors"].as_array().into_iter().flatten() {
-            let (door, op) =
-                (tracker["of"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
+            let (door, op) = (tracker["of"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
             let (samples, total) = kinds.entry((door, op)).or_default();
             samples.push(&tracker["took"]);
             *total += rate(report, tracker);
@@ -238,8 +231,7 @@ fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
 fn throughput_history(statuses: &[MemberStatus]) -> Vec<u64> {
     let mut totals = Vec::new();
     for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
-        for (seconds_ago, count) in report["paces"]["past"].as_array().into_iter().flatten().rev().enumerate()
-        {
+        for (seconds_ago, count) in report["paces"]["past"].as_array().into_iter().flatten().rev().enumerate() {
             totals.resize(totals.len().max(seconds_ago + 1), 0);
             totals[seconds_ago] += count.as_u64().unwrap_or(0);
         }
@@ -278,17 +270,13 @@ pub mod tests {
     fn members_are_listed_together_and_their_operations_are_summed() {
         let lagging = healthy_member(2, |report| report["status"]["applied"] = 860.into());
         let page = cluster_json(Some(2), &[healthy_member(1, |_| {}), lagging, unreachable_member(3)], "");
-        let roles: Vec<_> =
-            page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
+        let roles: Vec<_> = page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
         assert_eq!(roles, [Some("leader"), Some("follower"), Some("silent")]);
         assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));
         assert_eq!(page["past"], json!([10, 3]));
         let write = &page["operations"][0];
         assert_eq!((write["of"].as_str(), write["rate"].as_f64()), (Some("toy"), Some(20.0)));
-        assert!(
-            write["p50"].as_f64().unwrap() < 0.0011 && write["worst"].as_f64().unwrap() > 0.19,
-            "{write}"
-        );
+        assert!(write["p50"].as_f64().unwrap() < 0.0011 && write["worst"].as_f64().unwrap() > 0.19, "{write}");
     }
 
     #[test]

@@ -29,12 +29,7 @@ pub struct PeerClient {
 impl PeerClient {
     /// Queries all members concurrently, so that a hung member does not delay the others. Returns the responses in the order of
     /// `members`.
-    pub async fn query_all(
-        &self,
-        members: &[Member],
-        page: &str,
-        timeout: Duration,
-    ) -> Vec<Result<Value, String>> {
+    pub async fn query_all(&self, members: &[Member], page: &str, timeout: Duration) -> Vec<Result<Value, String>> {
         let spawn_query = |member: &Member| {
             let (member, client, query) = (member.clone(), self.clone(), PeerQuery::Page(page.to_owned()));
             task::spawn_blocking(move || {
@@ -53,9 +48,7 @@ impl PeerClient {
         let (member, client) = (member.clone(), self.clone());
         let job = move || client.query_blocking(&member, &PeerQuery::Page(page), timeout);
         let response = task::spawn_blocking(job).await;
-        response
-            .map_err(|_| "the request thread has ended".to_owned())?
-            .map_err(|error| describe_error(&error))
+        response.map_err(|_| "the request thread has ended".to_owned())?.map_err(|error| describe_error(&error))
     }
 
     fn query_blocking(&self, member: &Member, query: &PeerQuery, timeout: Duration) -> io::Result<Value> {

@@ -37,10 +37,7 @@ impl Mailbox {
         let waker = Arc::new(NotifyWaker::default());
         let (request_tx, requests) = channel_with_waker(CHANNEL_CAPACITY, waker.clone());
         let (responses, response_rx) = channel_with_waker(CHANNEL_CAPACITY, peer_waker);
-        (
-            Mailbox { waker, requests, responses },
-            peer::Mailbox { requests: request_tx, responses: response_rx },
-        )
+        (Mailbox { waker, requests, responses }, peer::Mailbox { requests: request_tx, responses: response_rx })
     }
 }
 

@@ -70,11 +70,9 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /status", Some(Permission::View), |_, _| Ok(Route::Status)),
     endpoint("GET /cluster", Some(Permission::View), |_, _| Ok(Route::Cluster)),
     endpoint("GET /hour", Some(Permission::View), |_, query| {
-        let word = |name| {
-            query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
-        };
-        let selector =
-            word("of").zip(word("op")).ok_or("specify the operations, for example of=batch&op=disk")?;
+        let word =
+            |name| query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
+        let selector = word("of").zip(word("op")).ok_or("specify the operations, for example of=batch&op=disk")?;
         Ok(Route::LatencyHistory(selector.0.into(), selector.1.into()))
     }),
     endpoint("GET /trace", Some(Permission::View), |_, query| {
@@ -83,9 +81,7 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     // The log may contain names of keys and clients.
     endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
     endpoint("GET /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Download)),
-    endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| {
-        Ok(Route::Data(name.into(), query.into()))
-    }),
+    endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| Ok(Route::Data(name.into(), query.into()))),
     // The response contains session ids, and an id can be enough to resume a session.
     endpoint("GET /connections", Some(Permission::ReadAll), |_, query| {
         let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
@@ -106,20 +102,16 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     }),
     // Taking a backup does not require permission to change the cluster.
     endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Command(AdminRequest::Snapshot))),
-    endpoint("POST /transfer", Some(Permission::Operate), |_, query| {
-        match query_param(query, "to").map(str::parse) {
-            None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
-            Some(Ok(id @ 1..)) => Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id))))),
-            Some(_) => Err("to: a node's id, 1 to 255".into()),
-        }
+    endpoint("POST /transfer", Some(Permission::Operate), |_, query| match query_param(query, "to").map(str::parse) {
+        None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
+        Some(Ok(id @ 1..)) => Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id))))),
+        Some(_) => Err("to: a node's id, 1 to 255".into()),
     }),
     endpoint("POST /member", Some(Permission::Operate), |_, query| {
         Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_plan(query)?)))
     }),
     endpoint("POST /member/ID", Some(Permission::Operate), |id, query| {
-        Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_change(id, |name| {
-            query_param(query, name)
-        })?)))
+        Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_change(id, |name| query_param(query, name))?)))
     }),
     endpoint("DELETE /member/ID", Some(Permission::Operate), |id, _| {
         Ok(Route::Command(AdminRequest::ChangeMembers(vec![Step::Remove { id: members::parse_id(id)? }])))
@@ -141,11 +133,7 @@ impl Endpoint {
 }
 
 fn query_param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
-    query
-        .split('&')
-        .filter_map(|pair| pair.split_once('='))
-        .find(|(key, _)| *key == name)
-        .map(|(_, value)| value)
+    query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
 /// The endpoint that matches a request. The caller checks `permission` before `into_route` parses the arguments.
@@ -171,8 +159,7 @@ pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMat
         return Ok(RouteMatch { name: "GET /", permission: None, parse });
     }
     for (door, root) in doors.pages() {
-        let Some(page) = path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))
-        else {
+        let Some(page) = path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/')) else {
             continue;
         };
         let page = page.trim_start_matches('/');

@@ -63,8 +63,8 @@ struct Job {
 impl Client {
     fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
         let certified = self.identity.as_ref().filter(|identity| !identity.subject.is_empty());
-        let principal = certified
-            .map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| &identity.subject);
+        let principal =
+            certified.map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| &identity.subject);
         AuditEvent { door: "admin", user: principal, from: self.from, action }
     }
 }
@@ -98,9 +98,7 @@ impl Server {
             ["node"] => self.backend.local_status().await,
             ["move"] => Ok(self.backend.local_move_report()),
             ["trace", selector] => self.backend.local_traces(selector).await,
-            ["hour", selector, op] => {
-                Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(selector, op) }))
-            }
+            ["hour", selector, op] => Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(selector, op) })),
             ["connections", sort_key] => match connections::parse_sort_key(sort_key) {
                 Some(sort_key) => Ok(self.backend.local_connections(sort_key).await),
                 None => Err("connections can be sorted by requests, watches or unread bytes".into()),
@@ -170,19 +168,14 @@ impl Server {
         let mut client = Client { from, identity: stream.peer_identity(), has_token: false };
         let mut input = Vec::new();
         loop {
-            let job = match self
-                .admission
-                .run_evictable(self.read_request(&mut stream, &mut input, &mut client))
-                .await?
-            {
-                NextStep::Continue => continue,
-                NextStep::Close => return Ok(()),
-                NextStep::Job(job) => job,
-            };
+            let job =
+                match self.admission.run_evictable(self.read_request(&mut stream, &mut input, &mut client)).await? {
+                    NextStep::Continue => continue,
+                    NextStep::Close => return Ok(()),
+                    NextStep::Job(job) => job,
+                };
             let is_open = match job.permission {
-                Permission::View => {
-                    self.admission.run_evictable(self.respond(job, &mut stream, &client)).await?
-                }
+                Permission::View => self.admission.run_evictable(self.respond(job, &mut stream, &client)).await?,
                 _ => match self.admission.try_acquire() {
                     Some(_permit) => self.respond(job, &mut stream, &client).await?,
                     None => {
@@ -228,8 +221,7 @@ impl Server {
                 n => input.extend_from_slice(&buf[..n]),
             }
         };
-        client.has_token =
-            request.as_ref().is_ok_and(|request| self.backend.token.accepts(clock::now(), request));
+        client.has_token = request.as_ref().is_ok_and(|request| self.backend.token.accepts(clock::now(), request));
         let keep_alive = request.as_ref().is_ok_and(|request| request.keep_alive);
         let reply = match request.and_then(|request| self.authorize(&request, client)) {
             Ok((route, Some(permission), request_line)) => {
@@ -251,20 +243,14 @@ impl Server {
     }
 
     fn is_allowed(&self, client: &Client, permission: Permission) -> bool {
-        let has_token =
-            client.has_token || permission == Permission::ReadAll && planted::is(Bug::OpenAdminData);
+        let has_token = client.has_token || permission == Permission::ReadAll && planted::is(Bug::OpenAdminData);
         let permissions = &self.backend.permissions;
-        has_token && permissions.is_token_based()
-            || permissions.is_allowed(client.identity.as_deref(), permission)
+        has_token && permissions.is_token_based() || permissions.is_allowed(client.identity.as_deref(), permission)
     }
 
     /// Routes a request and checks the client's permission. Returns the route, the required permission and the request line for
     /// the audit log.
-    fn authorize(
-        &self,
-        request: &Request,
-        client: &Client,
-    ) -> Result<(Route, Option<Permission>, String), Reply> {
+    fn authorize(&self, request: &Request, client: &Client) -> Result<(Route, Option<Permission>, String), Reply> {
         let route_match = routes::match_route(request, &self.backend.doors)?;
         let separator = if request.query.is_empty() { "" } else { "?" };
         let request_line = format!("{} {}{separator}{}", request.method, request.path, request.query);
@@ -286,25 +272,18 @@ impl Server {
             && !self.is_allowed(client, permission)
         {
             let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
-            let log_line = || {
-                client.audit_event(&request_line).denial_line(&format!("lacks {}", permission.config_key()))
-            };
+            let log_line =
+                || client.audit_event(&request_line).denial_line(&format!("lacks {}", permission.config_key()));
             let needs_token = permission != Permission::View && self.backend.permissions.is_token_based();
             // Do not log a missing token, because the CLI always tries without the token first.
             if !needs_token || !request.token.is_empty() {
-                self.audit.borrow_mut().log_denial(
-                    clock::now(),
-                    (route_match.name, subject),
-                    client.from,
-                    log_line,
-                );
+                self.audit.borrow_mut().log_denial(clock::now(), (route_match.name, subject), client.from, log_line);
             }
             return Err(match needs_token {
                 true => self.backend.token.challenge(clock::now(), permission),
-                false => Reply::error(
-                    403,
-                    permissions::denied_message(identity, permission, self.backend.tls.is_some()),
-                ),
+                false => {
+                    Reply::error(403, permissions::denied_message(identity, permission, self.backend.tls.is_some()))
+                }
             });
         }
         let permission = route_match.permission;
@@ -392,10 +371,7 @@ fn log_forwarded_command(query: &AdminQuery, request_line: &str, response: &Valu
     let principal = query.signer.map_or("a member".to_owned(), |id| format!("node {id}"));
     let from = SocketAddr::new(query.remote_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0);
     let event = AuditEvent { door: "peer", user: &principal, from, action: request_line };
-    event.log(
-        audit_result(response["code"].as_u64().unwrap_or(0)),
-        response["said"]["error"].as_str().unwrap_or(""),
-    );
+    event.log(audit_result(response["code"].as_u64().unwrap_or(0)), response["said"]["error"].as_str().unwrap_or(""));
 }
 
 fn audit_result(code: u64) -> &'static str {
@@ -409,8 +385,5 @@ fn audit_result(code: u64) -> &'static str {
 /// Formats the most recent lines of this process's log.
 fn recent_log_text() -> String {
     let (_, lines) = recent_log::since(0);
-    lines
-        .iter()
-        .map(|log_line| format!("{} {:>5} {}\n", log_line.time, log_line.level, log_line.text))
-        .collect()
+    lines.iter().map(|log_line| format!("{} {:>5} {}\n", log_line.time, log_line.level, log_line.text)).collect()
 }

@@ -45,22 +45,18 @@ impl Backend {
     /// Terminates `target`. If the connection belongs to another node, forwards `request_line` to that node.
     pub async fn terminate(&self, target: &TerminationTarget, request_line: &str) -> Reply {
         match target {
-            TerminationTarget::Session(session) => {
-                self.terminate_session(session).await.unwrap_or_else(|reply| reply)
-            }
-            TerminationTarget::Connection { node, edge_index, conn } => {
-                match self.node_client.cached_status().await {
-                    Ok(status) if status.node == *node => {
-                        self.send_to_edge(*edge_index, EdgeCommand::Disconnect(*conn));
-                        Reply::json(200, json!({ "done": true }))
-                    }
-                    Ok(status) => match status.config.members().iter().find(|member| member.id == *node) {
-                        Some(member) => self.forward_to(member, request_line).await,
-                        None => Reply::error(404, format!("node {} is not a member", node.0)),
-                    },
-                    Err(error) => Reply::error(503, error),
+            TerminationTarget::Session(session) => self.terminate_session(session).await.unwrap_or_else(|reply| reply),
+            TerminationTarget::Connection { node, edge_index, conn } => match self.node_client.cached_status().await {
+                Ok(status) if status.node == *node => {
+                    self.send_to_edge(*edge_index, EdgeCommand::Disconnect(*conn));
+                    Reply::json(200, json!({ "done": true }))
                 }
-            }
+                Ok(status) => match status.config.members().iter().find(|member| member.id == *node) {
+                    Some(member) => self.forward_to(member, request_line).await,
+                    None => Reply::error(404, format!("node {} is not a member", node.0)),
+                },
+                Err(error) => Reply::error(503, error),
+            },
         }
     }
 

@@ -38,8 +38,7 @@ pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
     let mut token = String::new();
     std::fs::File::open(file).ok()?.take(128).read_to_string(&mut token).ok()?;
     let (secret, address) = token.split_once('@')?;
-    (secret.bytes().all(|byte| byte.is_ascii_hexdigit()) && address == admin_address.to_string())
-        .then_some(token)
+    (secret.bytes().all(|byte| byte.is_ascii_hexdigit()) && address == admin_address.to_string()).then_some(token)
 }
 
 /// 128 random bits in hexadecimal.
@@ -73,8 +72,7 @@ pub struct Token {
 impl Token {
     /// Generates a token and writes its file. A write error is only logged, because a node must be able to start on a full disk.
     pub fn create(data_dir: &Path, admin_addr: Option<SocketAddr>) -> Token {
-        let secret =
-            admin_addr.map_or_else(generate, |admin_address| format!("{}@{admin_address}", generate()));
+        let secret = admin_addr.map_or_else(generate, |admin_address| format!("{}@{admin_address}", generate()));
         let file = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into()).join(FILE_NAME);
         if let Err(error) = overwrite(&file, &secret) {
             tracing::warn!(
@@ -102,11 +100,10 @@ impl Token {
         let is_fresh = |created_at: &Nanos| now.since(*created_at) < NONCE_TTL;
         let mut used_nonces = self.used_nonces.borrow_mut();
         used_nonces.retain(is_fresh);
-        let is_valid = self
-            .secrets()
-            .any(|secret| matches(&prove(secret, addr, self.nonce(created_at), &request_line), token))
-            && is_fresh(&created_at)
-            && !used_nonces.contains(&created_at);
+        let is_valid =
+            self.secrets().any(|secret| matches(&prove(secret, addr, self.nonce(created_at), &request_line), token))
+                && is_fresh(&created_at)
+                && !used_nonces.contains(&created_at);
         used_nonces.extend(is_valid.then_some(created_at));
         is_valid
     }
@@ -152,27 +149,20 @@ mod tests {
             [other_address, address].map(|admin_address| Token::create(dir.path(), Some(admin_address)));
         assert!(new_token.accepts(Nanos(1), &request("/log", &read(&new_token.file, address).unwrap())));
         assert_eq!(read(&new_token.file, other_address), None);
-        assert!(
-            [&old_token.secret, ""].iter().all(|token| !new_token.accepts(Nanos(1), &request("/log", token)))
-        );
+        assert!([&old_token.secret, ""].iter().all(|token| !new_token.accepts(Nanos(1), &request("/log", token))));
     }
 
     #[test]
     fn a_proof_is_valid_for_one_request_to_one_node() {
         let dir = tempfile::tempdir().unwrap();
         let [own_addr, other_addr] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let [previous_boot, node] = [(); 2].map(|()| Token {
-            env_secret: Some("lasting".into()),
-            ..Token::create(dir.path(), Some(own_addr))
-        });
+        let [previous_boot, node] =
+            [(); 2].map(|()| Token { env_secret: Some("lasting".into()), ..Token::create(dir.path(), Some(own_addr)) });
         let now = Nanos(5);
         let proof = |token, dialled, nonce| request("/log?a", &prove(token, dialled, nonce, "GET /log?a"));
         let valid_request = proof("lasting", own_addr, node.nonce(now));
         assert!(!node.accepts(now, &proof("wrong", own_addr, node.nonce(now))));
-        assert!(
-            !node.accepts(now, &proof("lasting", other_addr, node.nonce(now))),
-            "relayed from another port"
-        );
+        assert!(!node.accepts(now, &proof("lasting", other_addr, node.nonce(now))), "relayed from another port");
         assert!(
             !node.accepts(now, &proof("lasting", own_addr, previous_boot.nonce(now))),
             "collected before the start"
@@ -181,9 +171,6 @@ mod tests {
         assert!(!node.accepts(now.plus(NONCE_TTL), &valid_request), "expired");
         assert!(node.accepts(now, &valid_request));
         assert!(!node.accepts(now, &valid_request), "replayed");
-        assert!(
-            node.accepts(now, &proof("lasting@127.0.0.1:7470", other_addr, node.nonce(Nanos(4)))),
-            "a tunnel"
-        );
+        assert!(node.accepts(now, &proof("lasting@127.0.0.1:7470", other_addr, node.nonce(Nanos(4)))), "a tunnel");
     }
 }

@@ -67,9 +67,9 @@ impl Backend {
         })?;
         let node = self.node_client.cached_status().await?.node.0;
         match self.node_client.call(AdminRequest::Traces(query)).await? {
-            AdminResponse::Traces(traces) => Ok(
-                json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }),
-            ),
+            AdminResponse::Traces(traces) => {
+                Ok(json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }))
+            }
             other => Err(format!("expected traces, received {other:?}")),
         }
     }
@@ -90,14 +90,10 @@ impl Backend {
         let status = self.node_client.cached_status().await?;
         let peers = status.other_members();
         let local = self.local_traces(selector).await?;
-        let mut results =
-            self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
+        let mut results = self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
         results.push(Ok(local));
         let responses = results.into_iter().filter_map(Result::ok);
-        Ok(responses
-            .flat_map(|mut results| results["traces"].as_array_mut().map(std::mem::take))
-            .flatten()
-            .collect())
+        Ok(responses.flat_map(|mut results| results["traces"].as_array_mut().map(std::mem::take)).flatten().collect())
     }
 }
 
@@ -152,16 +148,11 @@ mod tests {
                 &Trace { index: Index(index), is_leader: leads, applied_after: applied, ..Trace::default() },
             )
         };
-        let traces =
-            vec![trace(1, 7, true, 5), trace(2, 7, false, 90), trace(1, 8, true, 40), trace(3, 9, true, 1)];
+        let traces = vec![trace(1, 7, true, 5), trace(2, 7, false, 90), trace(1, 8, true, 40), trace(3, 9, true, 1)];
         let batches = leader_traces(traces.clone(), false);
-        let indexes = |traces: &[Value]| {
-            traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>()
-        };
-        assert_eq!(
-            (indexes(&batches), indexes(&leader_traces(traces.clone(), true))),
-            (vec![8, 7, 9], vec![9, 8, 7])
-        );
+        let indexes =
+            |traces: &[Value]| traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>();
+        assert_eq!((indexes(&batches), indexes(&leader_traces(traces.clone(), true))), (vec![8, 7, 9], vec![9, 8, 7]));
         let joined = join_member_traces(batches, &traces);
         assert_eq!(joined[1]["members"][0]["whole"], 0.09);
         assert_eq!(joined[0]["members"], json!([]));

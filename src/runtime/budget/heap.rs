@@ -148,9 +148,8 @@ unsafe impl GlobalAlloc for CountingAllocator {
             };
             if is_cacheable(layout.size()) {
                 let size = libc::malloc_usable_size(ptr.cast());
-                block_cache().put(ptr.expose_provenance(), size, |evicted| {
-                    free(std::ptr::with_exposed_provenance_mut(evicted))
-                });
+                block_cache()
+                    .put(ptr.expose_provenance(), size, |evicted| free(std::ptr::with_exposed_provenance_mut(evicted)));
             } else {
                 free(ptr);
             }
@@ -270,9 +269,8 @@ mod tests {
             // SAFETY: the size is not zero.
             let address = unsafe { CountingAllocator.alloc(layout) }.expose_provenance();
             // SAFETY: the block has this layout, and is freed once.
-            let free = move || unsafe {
-                CountingAllocator.dealloc(std::ptr::with_exposed_provenance_mut(address), layout)
-            };
+            let free =
+                move || unsafe { CountingAllocator.dealloc(std::ptr::with_exposed_provenance_mut(address), layout) };
             std::thread::spawn(free).join().unwrap();
         }
         assert!(ALLOCATED[0].load(Ordering::Relaxed).abs() < FLUSH_BYTES, "the count drifts");

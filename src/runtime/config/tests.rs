@@ -21,16 +21,11 @@ fn every_key_is_a_flag_and_flags_win() {
          connections = 7\nheartbeat-ms = 50\npatience-ms = 500\nlog = 'warn'",
     );
     let config = file.clone().unwrap().check(8).unwrap();
-    assert_eq!(
-        config.listen[1],
-        (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()),
-        "on unless switched off"
-    );
+    assert_eq!(config.listen[1], (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()), "on unless switched off");
     assert_eq!((config.node, config.loops.len(), config.connections_max), (NodeId(2), 1, Some(7)));
     assert_eq!(config.listen[2], (zk::TLS_LISTENER, "127.0.0.1:3".parse().unwrap()));
     assert_eq!(config.listen[3], (Listener::PEERS, "127.0.0.1:9".parse().unwrap()));
-    let flags =
-        parse_flags(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
+    let flags = parse_flags(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
     let config = flags.or(file.unwrap()).check(8).unwrap();
     assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 4, tracing::Level::DEBUG));
     assert_eq!(config.members[1], (NodeId(3), "[::1]:3".into()));
@@ -60,10 +55,7 @@ fn outside_loopback_permissions_must_be_granted_explicitly() {
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
     assert_eq!(permissions(""), Permissions::ByToken { requires_cert: false });
     assert_eq!(permissions(tls), Permissions::ByToken { requires_cert: true });
-    assert_eq!(
-        permissions(&format!("{tls}tls-clients = 'optional'")),
-        Permissions::ByToken { requires_cert: false }
-    );
+    assert_eq!(permissions(&format!("{tls}tls-clients = 'optional'")), Permissions::ByToken { requires_cert: false });
     assert_eq!(permissions("may-see = []"), no_permissions, "one is set");
     assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
     assert_eq!(permissions(&format!("{tls}admin = '[::]:1'")), no_permissions);
@@ -78,10 +70,7 @@ fn the_dashboard_is_writable_only_if_permissions_are_configured() {
         config.permissions.allows_dashboard_writes(config.admin_write)
     };
     assert!(!can_write("") && can_write("admin-write = true"));
-    assert!(
-        can_write("may-operate = ['anybody']")
-            && !can_write("may-operate = ['anybody']\nadmin-write = false")
-    );
+    assert!(can_write("may-operate = ['anybody']") && !can_write("may-operate = ['anybody']\nadmin-write = false"));
     assert!(can_write("tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'"));
 }
 
@@ -119,10 +108,7 @@ fn invalid_settings_are_rejected_with_a_remedy() {
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
     let check = |text: String| Args::from_toml(&text).unwrap().check(2).map(drop);
     assert_eq!(check(format!("{public_ports}plaintext = true")), Ok(()));
-    assert_eq!(
-        check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")),
-        Ok(())
-    );
+    assert_eq!(check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")), Ok(()));
     assert_eq!(check(format!("{public_ports}{tls}")), Ok(()));
     assert_eq!(check(format!("{public_ports}{tls}tls-clients = 'optional'")).unwrap_err().key, "plaintext");
     assert_eq!(check(format!("{public_ports}{tls}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
@@ -141,10 +127,7 @@ fn key_limits_follow_the_configuration() {
     assert_eq!(policy("etcd-quota = '2G'"), expected(2 << 30, Retention::All));
     assert_eq!(policy("etcd-quota = '0'"), expected(0, Retention::Budget));
     assert_eq!(policy("etcd-keep = '1000'"), expected(0, Retention::Revisions(1000)));
-    assert_eq!(
-        policy("etcd-quota = '1'\netcd-keep = '30m'"),
-        expected(1, Retention::Period(1_800_000_000_000))
-    );
+    assert_eq!(policy("etcd-quota = '1'\netcd-keep = '30m'"), expected(1, Retention::Period(1_800_000_000_000)));
     for invalid in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
         assert!(invalid.parse::<HistoryRetention>().is_err(), "{invalid}");
     }

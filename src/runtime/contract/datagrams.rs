@@ -9,12 +9,7 @@ use super::*;
 impl TestStage {
     /// Echoes every datagram. A datagram "ask ADDRESS" also sends a request to that address, whose response is relayed to the
     /// original sender.
-    pub(super) fn on_datagrams<P: Ports>(
-        &mut self,
-        listener: Listener,
-        datagrams: &Datagrams,
-        ports: &mut P,
-    ) {
+    pub(super) fn on_datagrams<P: Ports>(&mut self, listener: Listener, datagrams: &Datagrams, ports: &mut P) {
         let mut replies = Datagrams::default();
         for (from, bytes) in datagrams.iter() {
             let to = if listener.is_outbound() { self.relay_client.take().unwrap() } else { from };
@@ -40,10 +35,7 @@ fn socket() -> UdpSocket {
 fn with_datagrams(runtime: Runtime) -> (Harness, SocketAddr) {
     let server_socket = socket();
     let address = server_socket.local_addr().unwrap();
-    (
-        start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket))),
-        address,
-    )
+    (start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket))), address)
 }
 
 #[test]
@@ -85,8 +77,7 @@ fn responses_use_the_destination_address_of_the_request() {
     for runtime in RUNTIMES {
         let server_socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         let port = server_socket.local_addr().unwrap().port();
-        let harness =
-            start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket)));
+        let harness = start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket)));
         let client = socket();
         for target in [[127, 0, 0, 1], [127, 0, 0, 2], [127, 9, 9, 9]] {
             let target = SocketAddr::from((target, port));

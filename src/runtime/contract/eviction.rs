@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn a_flood_evicts_neither_early_nor_authenticated_clients() {
-    let log_in =
-        |stream: &mut TcpStream| stream.write_all(b"!").and_then(|()| stream.read_exact(&mut [0])).is_ok();
+    let log_in = |stream: &mut TcpStream| stream.write_all(b"!").and_then(|()| stream.read_exact(&mut [0])).is_ok();
     for runtime in RUNTIMES {
         let harness = start_harness(runtime, TestStage::default(), |setup| setup.connections_max = 32);
         let mut streams: Vec<_> = (0..40).map(|_| connect_until_served(harness.echo)).collect();

@@ -18,10 +18,7 @@ fn with_peers(runtime: Runtime, stage: TestStage, clients_max: usize) -> (Harnes
 fn clients_cannot_take_the_slots_reserved_for_peers() {
     for runtime in RUNTIMES {
         let peer_listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let stage = TestStage {
-            dial_on_peer_data: Some(peer_listener.local_addr().unwrap()),
-            ..TestStage::default()
-        };
+        let stage = TestStage { dial_on_peer_data: Some(peer_listener.local_addr().unwrap()), ..TestStage::default() };
         let log = stage.log.clone();
         let (harness, peer_address) = with_peers(runtime, stage, 2);
         let clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];

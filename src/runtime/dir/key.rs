@@ -21,8 +21,7 @@ impl DataDir {
             contents => contents.map_err(|error| self.open_error(error))?,
         };
         let seed = contents.as_slice().try_into();
-        let seed =
-            seed.map_err(|_| DirError::InvalidKey { dir: self.path.clone(), length: contents.len() })?;
+        let seed = seed.map_err(|_| DirError::InvalidKey { dir: self.path.clone(), length: contents.len() })?;
         Ok(Some(DirKey::from_seed(seed)))
     }
 
@@ -30,8 +29,7 @@ impl DataDir {
     pub fn generate_key(&self) -> Result<Option<DirKey>, DirError> {
         let (seed, temp_path) = (random_bytes(), self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}")));
         let write = || {
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
             file.write_all(&seed)?;
             file.sync_all()?;
             fs::rename(&temp_path, self.path.join(KEY_FILE))?;

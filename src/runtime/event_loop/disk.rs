@@ -166,21 +166,15 @@ impl EventLoop {
     }
 
     fn begin_op(&mut self, token: u64, file: File, offset: u64, len: usize, payload: Payload) {
-        assert!(
-            offset.is_multiple_of(PAGE as u64) && len.is_multiple_of(PAGE) && len > 0,
-            "whole pages only"
-        );
+        assert!(offset.is_multiple_of(PAGE as u64) && len.is_multiple_of(PAGE) && len > 0, "whole pages only");
         match self.files().handle(file) {
             Ok(handle) => {
-                let slot =
-                    self.files().insert(Op { token, file, offset, transferred: 0, len, payload, handle });
+                let slot = self.files().insert(Op { token, file, offset, transferred: 0, len, payload, handle });
                 self.submit_op(slot);
             }
             Err(e) => {
-                let result =
-                    Err(DiskFault { operation: payload.op_name(), ..disk_fault("open", file, offset, e) });
-                payload
-                    .emit_events(token, result, |event| self.local_events.push_back(LocalEvent::Disk(event)));
+                let result = Err(DiskFault { operation: payload.op_name(), ..disk_fault("open", file, offset, e) });
+                payload.emit_events(token, result, |event| self.local_events.push_back(LocalEvent::Disk(event)));
             }
         }
     }
@@ -190,9 +184,7 @@ impl EventLoop {
         let op = files.ops[slot as usize].as_mut().expect("an operation under way");
         let (len, offset) = (op.len - op.transferred, op.offset + op.transferred as u64);
         let request = match &mut op.payload {
-            Payload::Write(block) => {
-                Request::Write { buf: block.padded()[op.transferred..].as_ptr(), len, offset }
-            }
+            Payload::Write(block) => Request::Write { buf: block.padded()[op.transferred..].as_ptr(), len, offset },
             Payload::MergedWrites(blocks, iovecs) => {
                 let mut transferred = op.transferred;
                 iovecs.clear();
@@ -209,9 +201,7 @@ impl EventLoop {
                 }
                 Request::WriteVectored { iovecs: iovecs.as_ptr(), count: iovecs.len(), offset }
             }
-            Payload::Read(buf) => {
-                Request::Read { buf: buf.bytes_mut()[op.transferred..].as_mut_ptr(), len, offset }
-            }
+            Payload::Read(buf) => Request::Read { buf: buf.bytes_mut()[op.transferred..].as_mut_ptr(), len, offset },
         };
         // SAFETY: the operation stays in `ops` until its completion, and owns its file handle and its memory. That memory is
         // either immutable blocks with their iovecs, or a read buffer that has no other user.
@@ -235,9 +225,7 @@ impl EventLoop {
         } else {
             let error = match completion.result {
                 ..0 => io::Error::from_raw_os_error(-completion.result),
-                _ => {
-                    io::Error::other(format!("only {} of {} bytes were transferred", op.transferred, op.len))
-                }
+                _ => io::Error::other(format!("only {} of {} bytes were transferred", op.transferred, op.len)),
             };
             Err(disk_fault(op.payload.op_name(), op.file, op.offset, error))
         };
@@ -258,9 +246,7 @@ impl Payload {
         match self {
             Payload::Write(_) => emit(DiskEvent::Written { token, result }),
             Payload::MergedWrites(blocks, _) => {
-                blocks.iter().for_each(|(token, _)| {
-                    emit(DiskEvent::Written { token: *token, result: result.clone() })
-                });
+                blocks.iter().for_each(|(token, _)| emit(DiskEvent::Written { token: *token, result: result.clone() }));
             }
             Payload::Read(buf) => emit(DiskEvent::Read { token, result: result.map(|()| buf.freeze()) }),
         }

@@ -131,12 +131,7 @@ impl EventLoop {
         unsafe { self.kernel.enqueue(self.datagrams.fd(socket), socket as u32, Request::Datagrams) };
     }
 
-    pub(super) fn on_datagrams<S: StageGroup>(
-        &mut self,
-        now: Nanos,
-        completion: Completion,
-        stage_group: &mut S,
-    ) {
+    pub(super) fn on_datagrams<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         let (socket, mut received) = (completion.slot as usize, std::mem::take(&mut self.received));
         self.datagrams.receive(socket, &mut received);
         if !completion.has_more {
@@ -144,29 +139,19 @@ impl EventLoop {
         }
         if !received.is_empty() {
             let listener_id = self.datagrams.listener(socket);
-            stage_group.on_net(
-                now,
-                NetEvent::Datagrams { listener: listener_id, datagrams: &received },
-                self,
-            );
+            stage_group.on_net(now, NetEvent::Datagrams { listener: listener_id, datagrams: &received }, self);
         }
         received.clear();
         self.received = received;
     }
 
-    pub(super) fn on_accept<S: StageGroup>(
-        &mut self,
-        now: Nanos,
-        completion: Completion,
-        stage_group: &mut S,
-    ) {
+    pub(super) fn on_accept<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         let listener = completion.slot as usize;
         if completion.result < 0 {
             self.counters.accept_faults.add(1);
             let transient_errors = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
             if !completion.has_more {
-                let backoff =
-                    if transient_errors.contains(&-completion.result) { Nanos(0) } else { ACCEPT_BACKOFF };
+                let backoff = if transient_errors.contains(&-completion.result) { Nanos(0) } else { ACCEPT_BACKOFF };
                 self.accept_retries.push((now.plus(backoff), listener));
             }
             return;
@@ -203,19 +188,10 @@ impl EventLoop {
             self.sockets.clients.insert(conn, from.ip());
         }
         self.start_receive(slot);
-        stage_group.on_net(
-            now,
-            NetEvent::Accepted { conn, listener: listener_id, from, identity: None },
-            self,
-        );
+        stage_group.on_net(now, NetEvent::Accepted { conn, listener: listener_id, from, identity: None }, self);
     }
 
-    pub(super) fn on_connect<S: StageGroup>(
-        &mut self,
-        now: Nanos,
-        completion: Completion,
-        stage_group: &mut S,
-    ) {
+    pub(super) fn on_connect<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         let socket = self.sockets.get_mut(completion.slot);
         socket.pending_ops -= 1;
         let Phase::Dialling(token) = socket.phase else { unreachable!("only a dial connects") };
@@ -227,11 +203,8 @@ impl EventLoop {
             stage_group.on_net(now, NetEvent::Dialled { token, conn, identity: None }, self);
         } else {
             self.sockets.release(completion.slot);
-            let reason = if -completion.result == libc::ECONNREFUSED {
-                CloseReason::Refused
-            } else {
-                CloseReason::Broken
-            };
+            let reason =
+                if -completion.result == libc::ECONNREFUSED { CloseReason::Refused } else { CloseReason::Broken };
             stage_group.on_net(now, NetEvent::DialFailed { token, reason }, self);
         }
     }
@@ -435,8 +408,7 @@ impl EventLoop {
 
     /// When `run_timers` must be called next.
     pub(super) fn next_deadline(&self) -> Nanos {
-        let deadlines =
-            [&self.lingering, &self.dialling].into_iter().filter_map(|queue| Some(queue.front()?.0));
+        let deadlines = [&self.lingering, &self.dialling].into_iter().filter_map(|queue| Some(queue.front()?.0));
         self.accept_retries
             .iter()
             .map(|retry| retry.0)

@@ -50,10 +50,7 @@ impl Disk for Executor {
     }
 
     fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.file_worker
-            .as_mut()
-            .expect("a station with a disk has a directory")
-            .punch_holes(token, file, ranges);
+        self.file_worker.as_mut().expect("a station with a disk has a directory").punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {
@@ -63,17 +60,11 @@ impl Disk for Executor {
 }
 
 fn check_transferred(transferred: usize, expected: usize) -> io::Result<()> {
-    let short_transfer =
-        || io::Error::other(format!("only {transferred} of {expected} bytes were transferred"));
+    let short_transfer = || io::Error::other(format!("only {transferred} of {expected} bytes were transferred"));
     if transferred == expected { Ok(()) } else { Err(short_transfer()) }
 }
 
-fn map_disk_error<T>(
-    operation: &'static str,
-    file: File,
-    offset: u64,
-    result: io::Result<T>,
-) -> Result<T, DiskFault> {
+fn map_disk_error<T>(operation: &'static str, file: File, offset: u64, result: io::Result<T>) -> Result<T, DiskFault> {
     assert!(offset.is_multiple_of(PAGE as u64), "whole pages only");
     result.map_err(|e| disk_fault(operation, file, offset, e))
 }

@@ -91,9 +91,7 @@ impl BufferPool {
         assert!(id < self.count);
         // SAFETY: the assertion checks the bounds, `zeroed` initialised the memory, and `take` gave the caller exclusive use of
         // the buffer.
-        unsafe {
-            std::slice::from_raw_parts_mut(self.memory.start.add(id as usize * BUFFER_BYTES), BUFFER_BYTES)
-        }
+        unsafe { std::slice::from_raw_parts_mut(self.memory.start.add(id as usize * BUFFER_BYTES), BUFFER_BYTES) }
     }
 
     /// The received bytes in a buffer.

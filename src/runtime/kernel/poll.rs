@@ -124,8 +124,7 @@ impl Epoll {
             return;
         }
         // SAFETY: the descriptor stays open until the completions of its requests have been reaped.
-        let (fd, data) =
-            (unsafe { borrow_fd(socket.fd) }, EventData::new_u64(encode_tag(RequestKind::Receive, slot)));
+        let (fd, data) = (unsafe { borrow_fd(socket.fd) }, EventData::new_u64(encode_tag(RequestKind::Receive, slot)));
         let result = if new_interest.is_empty() {
             epoll::delete(&self.epoll, fd)
         } else if old_interest.is_empty() {
@@ -224,13 +223,7 @@ impl Epoll {
             match accept_with(fd, SocketFlags::CLOEXEC) {
                 Ok(accepted) => {
                     let (kind, result) = (RequestKind::Accept, accepted.into_raw_fd());
-                    self.completions.push(Completion {
-                        kind,
-                        slot: listener,
-                        result,
-                        has_more: true,
-                        buffer_id: None,
-                    });
+                    self.completions.push(Completion { kind, slot: listener, result, has_more: true, buffer_id: None });
                 }
                 Err(Errno::AGAIN) => return, // Another loop has taken the connection.
                 Err(error) => {
@@ -243,10 +236,8 @@ impl Epoll {
 
     fn poll_events(&mut self, timeout: Nanos) {
         self.counters.enters.add(1);
-        let timespec = Timespec {
-            tv_sec: (timeout.0 / 1_000_000_000) as i64,
-            tv_nsec: (timeout.0 % 1_000_000_000) as _,
-        };
+        let timespec =
+            Timespec { tv_sec: (timeout.0 / 1_000_000_000) as i64, tv_nsec: (timeout.0 % 1_000_000_000) as _ };
         let timespec = (timeout != Nanos::MAX).then_some(&timespec);
         let mut result = Err(Errno::NOSYS);
         if self.has_pwait2 {
@@ -292,8 +283,7 @@ impl Kernel for Epoll {
                 self.listeners.resize(self.listeners.len().max(index + 1), fd);
                 self.listeners[index] = fd;
                 // The kernel wakes only one of the loops that share a listener.
-                let (data, flags) =
-                    (encode_tag(RequestKind::Accept, slot), EventFlags::IN | EventFlags::EXCLUSIVE);
+                let (data, flags) = (encode_tag(RequestKind::Accept, slot), EventFlags::IN | EventFlags::EXCLUSIVE);
                 let result = ioctl_fionbio(listener, true)
                     .and_then(|()| epoll::add(&self.epoll, listener, EventData::new_u64(data), flags));
                 if let Err(error) = result {
@@ -303,12 +293,8 @@ impl Kernel for Epoll {
             Request::Datagrams => {
                 let data = EventData::new_u64(encode_tag(RequestKind::Datagrams, slot));
                 // SAFETY: the caller keeps the descriptor open.
-                let result = epoll::add(
-                    &self.epoll,
-                    unsafe { borrow_fd(fd) },
-                    data,
-                    EventFlags::IN | EventFlags::EXCLUSIVE,
-                );
+                let result =
+                    epoll::add(&self.epoll, unsafe { borrow_fd(fd) }, data, EventFlags::IN | EventFlags::EXCLUSIVE);
                 if let Err(error) = result {
                     self.complete(RequestKind::Datagrams, slot, -error.raw_os_error());
                 }
@@ -328,11 +314,7 @@ impl Kernel for Epoll {
                 // SAFETY: the caller keeps the descriptor open and `address` valid.
                 let result = unsafe { socket::start_connect(borrow_fd(fd), &*address) };
                 if let Err(error) = result {
-                    return self.complete(
-                        RequestKind::Connect,
-                        slot,
-                        -error.raw_os_error().unwrap_or(libc::EIO),
-                    );
+                    return self.complete(RequestKind::Connect, slot, -error.raw_os_error().unwrap_or(libc::EIO));
                 }
                 let socket = self.socket(slot);
                 (socket.fd, socket.is_connecting) = (fd, true);
@@ -346,8 +328,7 @@ impl Kernel for Epoll {
 
     fn cancel(&mut self, kind: RequestKind, slot: u32) {
         let socket = self.socket(slot);
-        let is_active =
-            if kind == RequestKind::Connect { &mut socket.is_connecting } else { &mut socket.is_receiving };
+        let is_active = if kind == RequestKind::Connect { &mut socket.is_connecting } else { &mut socket.is_receiving };
         if std::mem::take(is_active) {
             self.complete(kind, slot, -libc::ECANCELED);
             self.update_interest(slot);
@@ -401,8 +382,7 @@ impl Kernel for Epoll {
                     let socket = self.socket(slot);
                     if flags != EventFlags::IN && std::mem::take(&mut socket.is_connecting) {
                         // SAFETY: the descriptor stays open while a connect is in flight.
-                        let result =
-                            sockopt::socket_error(unsafe { borrow_fd(socket.fd) }).and_then(|result| result);
+                        let result = sockopt::socket_error(unsafe { borrow_fd(socket.fd) }).and_then(|result| result);
                         self.complete(
                             RequestKind::Connect,
                             slot,
@@ -419,13 +399,7 @@ impl Kernel for Epoll {
                     }
                 }
                 RequestKind::Datagrams => {
-                    self.completions.push(Completion {
-                        kind,
-                        slot,
-                        result: 0,
-                        has_more: true,
-                        buffer_id: None,
-                    });
+                    self.completions.push(Completion { kind, slot, result: 0, has_more: true, buffer_id: None });
                 }
                 _ => {} // A waker event needs no handling.
             }

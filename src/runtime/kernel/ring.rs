@@ -46,8 +46,7 @@ pub fn probe() -> io::Result<()> {
 
 /// Returns the optional kernel features that speed up an event loop, as (name, first Linux release, available here).
 pub fn optional_features() -> [(&'static str, &'static str, bool); 2] {
-    let has_min_timeout =
-        full_featured_builder().build(SQ_ENTRIES).map(|ring| ring.params().is_feature_min_timeout());
+    let has_min_timeout = full_featured_builder().build(SQ_ENTRIES).map(|ring| ring.params().is_feature_min_timeout());
     [
         ("completions without interrupts", "6.1", has_min_timeout.is_ok()),
         ("waits for several completions", "6.12", has_min_timeout.unwrap_or(false)),
@@ -86,15 +85,7 @@ impl Ring {
             .or_else(|_| coop_builder.build(SQ_ENTRIES)) // Before Linux 6.1.
             .or_else(|_| builder().build(SQ_ENTRIES))?; // Before Linux 5.19.
         let has_min_timeout = ring.params().is_feature_min_timeout();
-        Ok(Ring {
-            ring,
-            pending: 0,
-            short_sends: 0,
-            has_min_timeout,
-            waker,
-            wake_count: Box::new(0),
-            counters,
-        })
+        Ok(Ring { ring, pending: 0, short_sends: 0, has_min_timeout, waker, wake_count: Box::new(0), counters })
     }
 
     /// # Safety
@@ -116,8 +107,7 @@ impl Ring {
     fn wait(&mut self, count: usize, min_wait_us: u32, timeout: Nanos) {
         self.counters.enters.add(1);
         self.counters.parks.add(1);
-        let timespec =
-            Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
+        let timespec = Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
         let args = SubmitArgs::new().min_wait_usec(min_wait_us);
         let submitter = self.ring.submitter();
         check_enter(match timeout {
@@ -132,9 +122,7 @@ impl Kernel for Ring {
     unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request) {
         let fd = Fd(fd);
         let (kind, entry) = match request {
-            Request::Accept => {
-                (RequestKind::Accept, opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build())
-            }
+            Request::Accept => (RequestKind::Accept, opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build()),
             Request::Receive => (RequestKind::Receive, opcode::RecvMulti::new(fd, GROUP_ID).build()),
             Request::Datagrams => {
                 let events = libc::EPOLLIN | libc::EPOLLEXCLUSIVE;
@@ -208,13 +196,7 @@ impl Kernel for Ring {
             let has_more = cqueue::more(flags);
             self.pending -= usize::from(!has_more);
             was_woken |= kind == RequestKind::Wake && result != -libc::ECANCELED;
-            completions.push(Completion {
-                kind,
-                slot,
-                result,
-                has_more,
-                buffer_id: cqueue::buffer_select(flags),
-            });
+            completions.push(Completion { kind, slot, result, has_more, buffer_id: cqueue::buffer_select(flags) });
         }
         if was_woken {
             self.arm_waker();
@@ -279,11 +261,7 @@ mod tests {
         let byte = [1];
         // SAFETY: socket and byte outlive `drain`.
         unsafe {
-            ring.enqueue(
-                full_socket.as_raw_fd(),
-                0,
-                Request::Send { buf: byte.as_ptr(), len: 1, is_short: true },
-            );
+            ring.enqueue(full_socket.as_raw_fd(), 0, Request::Send { buf: byte.as_ptr(), len: 1, is_short: true });
         }
         assert!(waker.try_sleep());
         waker.wake();
@@ -293,10 +271,7 @@ mod tests {
         let mut completions = Vec::new();
         ring.reap(&mut BufferPool::new(1), &mut completions);
         ring.drain();
-        assert_eq!(
-            completions.iter().map(|completions| completions.kind).collect::<Vec<_>>(),
-            [RequestKind::Wake]
-        );
+        assert_eq!(completions.iter().map(|completions| completions.kind).collect::<Vec<_>>(), [RequestKind::Wake]);
         assert!(waited < Duration::from_secs(1), "{waited:?}");
     }
 }

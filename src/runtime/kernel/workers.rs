@@ -56,8 +56,7 @@ impl DiskWorkers {
         let mut workers = DiskWorkers { shared, threads: Vec::new() };
         for _ in 0..WORKER_COUNT {
             let shared = workers.shared.clone();
-            let thread =
-                std::thread::Builder::new().name("disk".into()).spawn(move || shared.run_worker())?;
+            let thread = std::thread::Builder::new().name("disk".into()).spawn(move || shared.run_worker())?;
             workers.threads.push(thread);
         }
         Ok(workers)
@@ -117,13 +116,9 @@ impl Job {
         let file = unsafe { BorrowedFd::borrow_raw(self.fd) };
         let attempt = || match self.request {
             // SAFETY: the buffer stays valid until the job completes, and nothing else accesses it.
-            Request::Read { buf, len, offset } => {
-                pread(file, unsafe { slice::from_raw_parts_mut(buf, len) }, offset)
-            }
+            Request::Read { buf, len, offset } => pread(file, unsafe { slice::from_raw_parts_mut(buf, len) }, offset),
             // SAFETY: the buffer stays valid and unmodified until the job completes.
-            Request::Write { buf, len, offset } => {
-                pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset)
-            }
+            Request::Write { buf, len, offset } => pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset),
             // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice` has the layout of `iovec`.
             Request::WriteVectored { iovecs: buf, count, offset } => {
                 pwritev(file, unsafe { slice::from_raw_parts(buf.cast::<IoSlice<'_>>(), count) }, offset)
@@ -134,8 +129,7 @@ impl Job {
             match attempt() {
                 Err(Errno::INTR) => {}
                 result => {
-                    break result
-                        .map_or_else(|error| -error.raw_os_error(), |transferred| transferred as i32);
+                    break result.map_or_else(|error| -error.raw_os_error(), |transferred| transferred as i32);
                 }
             }
         };

@@ -21,8 +21,7 @@ pub fn write(dir: &Path, names: impl Iterator<Item = String>) -> Result<(), Box<
 }
 
 fn params(name: &str) -> Result<CertificateParams, rcgen::Error> {
-    let mut params =
-        CertificateParams::new([format!("{name}.quorate"), "localhost".into(), "127.0.0.1".into()])?;
+    let mut params = CertificateParams::new([format!("{name}.quorate"), "localhost".into(), "127.0.0.1".into()])?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     Ok(params)

@@ -30,8 +30,7 @@ const TOKEN_AUTH_NODE: u8 = 1;
 /// The time limit for the start of the cluster, and for a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-const PERMISSIONS_TOML: &str =
-    "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
+const PERMISSIONS_TOML: &str = "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
 
 /// The time limit for sending the output of a closed connection.
 const LINGER: Duration = Duration::from_secs(2);
@@ -78,18 +77,11 @@ impl ProcessCluster {
             .map_err(|error| format!("cannot start a cluster of {}: {error}", program.display()))
     }
 
-    fn bootstrap(
-        program: &Path,
-        settings: &Settings,
-        bug: Option<Bug>,
-    ) -> Result<ProcessCluster, Box<dyn Error>> {
+    fn bootstrap(program: &Path, settings: &Settings, bug: Option<Bug>) -> Result<ProcessCluster, Box<dyn Error>> {
         let program = program.canonicalize()?;
         let dir = TempDir::with_prefix_in("cluster-", program.parent().ok_or("it is not a file")?)?;
         let file = |name: &str| dir.path().join(name);
-        certificates::write(
-            dir.path(),
-            (1..=INITIAL_NODES).map(|id| format!("node-{id}")).chain(["operator".into()]),
-        )?;
+        certificates::write(dir.path(), (1..=INITIAL_NODES).map(|id| format!("node-{id}")).chain(["operator".into()]))?;
         fs::write(file("peer.secret"), &settings.peer_secret)?;
         settings.files.iter().try_for_each(|(name, text)| fs::write(file(name), text))?;
         let tls_for = |name: &str| {
@@ -124,17 +116,14 @@ impl ProcessCluster {
     }
 
     fn configuration(&self, node: u8) -> String {
-        let members: Vec<_> =
-            (1..=INITIAL_NODES).map(|id| format!("{id}={}", self.address(id, Port::Peer))).collect();
+        let members: Vec<_> = (1..=INITIAL_NODES).map(|id| format!("{id}={}", self.address(id, Port::Peer))).collect();
         let mut text = format!(
             "node = {node}\ncluster = '{:032x}'\nmembers = {members:?}\ndata = 'node-{node}'\ndisk = '1G'\ncores = 1\n\
              pin = 'no'\npeer-secret = 'peer.secret'\ntls-ca = 'ca.pem'\ntls-cert = 'node-{node}.pem'\n\
              tls-key = 'node-{node}.key'\ntls-clients = 'optional'\n",
             std::process::id()
         );
-        text.extend(
-            Port::ALL.map(|port| format!("{} = '{}'\n", port.config_key(), self.address(node, port))),
-        );
+        text.extend(Port::ALL.map(|port| format!("{} = '{}'\n", port.config_key(), self.address(node, port))));
         if node != TOKEN_AUTH_NODE {
             text += PERMISSIONS_TOML;
         }
@@ -142,10 +131,7 @@ impl ProcessCluster {
     }
 
     pub fn address(&self, node: u8, port: Port) -> SocketAddr {
-        SocketAddr::from((
-            [127, 0, 0, 1],
-            self.first_port.0 + 1 + u16::from(node - 1) * PORTS_PER_NODE + port as u16,
-        ))
+        SocketAddr::from(([127, 0, 0, 1], self.first_port.0 + 1 + u16::from(node - 1) * PORTS_PER_NODE + port as u16))
     }
 
     /// Keeps the data and the logs of a failed run, and adds their location to its error.
@@ -195,11 +181,7 @@ impl ProcessCluster {
         socket.read_to_end(&mut response).ok().map(|_| response)
     }
 
-    fn retry<T>(
-        &mut self,
-        description: &str,
-        attempt: impl Fn(&ProcessCluster) -> Option<T>,
-    ) -> Result<T, String> {
+    fn retry<T>(&mut self, description: &str, attempt: impl Fn(&ProcessCluster) -> Option<T>) -> Result<T, String> {
         let deadline = self.now() + TIMEOUT;
         while self.now() < deadline {
             if let Some(result) = attempt(self) {
@@ -223,9 +205,7 @@ impl ProcessCluster {
         {
             buffers.output.drain(..count);
         }
-        if buffers
-            .closed_at
-            .is_some_and(|closed| is_sent(socket, buffers) || buffers.is_ended || now > closed + LINGER)
+        if buffers.closed_at.is_some_and(|closed| is_sent(socket, buffers) || buffers.is_ended || now > closed + LINGER)
         {
             self.links.remove(&conn);
         }
@@ -243,15 +223,11 @@ impl Cluster for ProcessCluster {
 
     fn wait(&mut self, duration: Duration) -> Result<(), String> {
         std::thread::sleep(duration);
-        let busy = self
-            .links
-            .iter()
-            .filter(|(_, (socket, buffers))| buffers.closed_at.is_some() || !is_sent(socket, buffers));
+        let busy =
+            self.links.iter().filter(|(_, (socket, buffers))| buffers.closed_at.is_some() || !is_sent(socket, buffers));
         busy.map(|(conn, _)| *conn).collect::<Vec<_>>().into_iter().for_each(|conn| self.pump(conn));
         match self.children.iter_mut().find_map(|(node, child)| Some((*node, child.try_wait().ok()??))) {
-            Some((node, status)) => {
-                Err(format!("node {node} has ended ({status}):\n{}", self.log_tail(node)))
-            }
+            Some((node, status)) => Err(format!("node {node} has ended ({status}):\n{}", self.log_tail(node))),
             None => Ok(()),
         }
     }
@@ -317,9 +293,8 @@ impl Cluster for ProcessCluster {
         fs::write(self.file(TOKEN_AUTH_NODE, ".toml"), configuration).map_err(|error| error.to_string())?;
         self.start(TOKEN_AUTH_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
-            let trailer = |&node: &u8| {
-                Trailer::decode(cluster.request(node, "GET /snapshot")?.last_chunk::<PAGE>()?).ok()?
-            };
+            let trailer =
+                |&node: &u8| Trailer::decode(cluster.request(node, "GET /snapshot")?.last_chunk::<PAGE>()?).ok()?;
             let trailers: Vec<Trailer> = nodes.iter().map(trailer).collect::<Option<_>>()?;
             trailers
                 .iter()

@@ -10,9 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_base::ports::{Listener, Net, NetEvent};
-use quorate_base::{
-    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
-};
+use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role};
 use quorate_doors::etcd::{self, Etcd, PasswordWorker};
 use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
@@ -89,13 +87,7 @@ pub struct SimCluster {
 }
 
 fn params() -> Params {
-    Params {
-        segment_bytes: 2 << 20,
-        header_slots: 258,
-        window_bytes: 1 << 20,
-        segments_max: 16,
-        ..Params::default()
-    }
+    Params { segment_bytes: 2 << 20, header_slots: 258, window_bytes: 1 << 20, segments_max: 16, ..Params::default() }
 }
 
 pub fn random() -> u64 {
@@ -135,8 +127,7 @@ impl SimCluster {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
-        let ids =
-            (1..=INITIAL_NODES).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
+        let ids = (1..=INITIAL_NODES).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
         let initial_member = |member_id: MemberId| {
             Member::new(member_id.id, member_id.incarnation, Role::Voter, address(member_id.id).to_string())
         };
@@ -165,15 +156,10 @@ impl SimCluster {
         let (now, key) = (self.now, self.dir_key(id.0)?);
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
-        let opened = journal::open(
-            disk,
-            &params(),
-            ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) },
-            random(),
-        )?;
+        let opened =
+            journal::open(disk, &params(), ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) }, random())?;
         let origin = Origin::new(id, 0, opened.hard_state.boot);
-        let tuning =
-            Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
+        let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
         let (mut core, mut edges, _admin) = CoreStages::new(now, opened, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
@@ -221,11 +207,7 @@ impl SimCluster {
     }
 
     /// Runs `action` in a node's process, if it has one, and schedules a turn.
-    fn with_process<T>(
-        &mut self,
-        id: u8,
-        action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T,
-    ) -> Option<T> {
+    fn with_process<T>(&mut self, id: u8, action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T) -> Option<T> {
         let Node { disk, process, next_turn } = &mut self.nodes[usize::from(id) - 1];
         let process = process.as_mut()?;
         disk.now = self.now;
@@ -239,11 +221,7 @@ impl SimCluster {
         let due_at = self.with_process(id, |process, ports| {
             let mut turn = process.core.stages(Some(&mut process.edge)).run_round(now, ports);
             let apply = &process.core.apply;
-            process.servers.observe(&NodeState {
-                now,
-                cluster_view: apply.cluster_view(),
-                machine: apply.machine(),
-            });
+            process.servers.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
             while process.passwords.has_tasks() {
                 process.passwords.run_next_job();
                 turn.has_more_work = true;
@@ -278,9 +256,7 @@ impl SimCluster {
                 }
                 self.with_process(id.0, |process, ports| {
                     with_event(event, |mut event| {
-                        if let (NetEvent::Accepted { listener, .. }, NetTask::Syn { to, .. }) =
-                            (&mut event, task)
-                        {
+                        if let (NetEvent::Accepted { listener, .. }, NetTask::Syn { to, .. }) = (&mut event, task) {
                             *listener = listener_for(to.port());
                         }
                         process.core.stages(Some(&mut process.edge)).on_net(now, event, ports);
@@ -419,8 +395,7 @@ impl Cluster for SimCluster {
         let end = self.now.plus(Nanos(duration.as_nanos() as u64));
         loop {
             self.schedule_io();
-            let (next_turn, id) =
-                self.nodes.iter().map(|node| node.next_turn).zip(1..).min().expect("there are nodes");
+            let (next_turn, id) = self.nodes.iter().map(|node| node.next_turn).zip(1..).min().expect("there are nodes");
             let event = self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
             self.now = self.now.max(next_turn.min(event).min(end));
             self.net.now = self.now;
@@ -436,9 +411,7 @@ impl Cluster for SimCluster {
 
     fn connect(&mut self, node: u8, port: Port) -> Conn {
         self.serial += 1;
-        self.net
-            .for_node(caller_id(0))
-            .dial(self.serial, SocketAddr::new(address(NodeId(node)).ip(), port as u16));
+        self.net.for_node(caller_id(0)).dial(self.serial, SocketAddr::new(address(NodeId(node)).ip(), port as u16));
         self.links.insert(self.serial, Link::default());
         self.serial
     }
@@ -487,9 +460,7 @@ impl Cluster for SimCluster {
                 Some((apply.applied(), apply.digest()?))
             };
             let digests: Option<Vec<_>> = nodes.iter().map(digest).collect();
-            if let Some(digests) =
-                digests.filter(|digests| digests.iter().all(|(index, _)| *index == digests[0].0))
-            {
+            if let Some(digests) = digests.filter(|digests| digests.iter().all(|(index, _)| *index == digests[0].0)) {
                 return Ok(digests.into_iter().map(|(_, digest)| digest).collect());
             }
         }

@@ -53,17 +53,14 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
         drop(reader);
         let reporter: &Reporter = Box::leak(Box::new(Reporter(writer)));
         std::panic::set_hook(Box::new(move |panic| {
-            let place = panic
-                .location()
-                .map(|location| format!("{}:{}", location.file(), location.line()))
-                .unwrap_or_default();
+            let place =
+                panic.location().map(|location| format!("{}:{}", location.file(), location.line())).unwrap_or_default();
             let message = panic.payload_as_str().unwrap_or_default().chars().take(200).collect();
             reporter.send(&Report::Found(Finding::Panic { place, message }));
             exit();
         }));
         for (resource, limit) in [(Resource::Cpu, SECONDS_MAX), (Resource::Core, 0)] {
-            setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(2 * limit) })
-                .expect("a lower limit");
+            setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(2 * limit) }).expect("a lower limit");
         }
         f(reporter);
         exit();
@@ -81,7 +78,7 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
     if status != 0 {
         reports.push(Report::Found(Finding::Killed(ExitStatus::from_raw(status).to_string())));
     }
-    let times = [usage.ru_utime, usage.ru_stime]
-        .map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000));
+    let times =
+        [usage.ru_utime, usage.ru_stime].map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000));
     (reports, times.iter().sum())
 }

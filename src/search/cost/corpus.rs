@@ -31,9 +31,7 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
         let mut connections = BTreeMap::new();
         for event in read(&path).expect("the corpus is valid").events {
             match event {
-                Event::Connect { slot, protocol, .. } => {
-                    drop(connections.insert(slot, (protocol, Vec::new())))
-                }
+                Event::Connect { slot, protocol, .. } => drop(connections.insert(slot, (protocol, Vec::new()))),
                 Event::Bytes { slot, bytes } => {
                     connections.entry(slot).and_modify(|(_, stream)| stream.extend(bytes));
                 }
@@ -41,13 +39,11 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
             }
         }
         // Take only a few connections per recording, because the others are repetitions.
-        for (protocol, mut bytes) in connections.into_values().filter(|(_, bytes)| !bytes.is_empty()).take(8)
-        {
+        for (protocol, mut bytes) in connections.into_values().filter(|(_, bytes)| !bytes.is_empty()).take(8) {
             if protocol == Protocol::Consul {
                 bytes = String::from_utf8_lossy(&bytes).replace(TOKEN, consul_token).into();
             }
-            streams
-                .push((quorate_doors::listener(protocol.listener()).expect("a door's listener").name, bytes));
+            streams.push((quorate_doors::listener(protocol.listener()).expect("a door's listener").name, bytes));
         }
     }
     streams

@@ -196,9 +196,8 @@ impl<'a> Execution<'a> {
         // In a repeatable search, counted work only guides the search. The parent process checks the turns' CPU time.
         let is_applicable =
             |rule| !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission);
-        self.violated_rule = Rule::ALL
-            .into_iter()
-            .find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.limit) > 1.0);
+        self.violated_rule =
+            Rule::ALL.into_iter().find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.limit) > 1.0);
         self.has_ended |= self.violated_rule.is_some();
         self.logged_bytes += cost.logged;
         self.reporter.send(&Report::Ended(cost.clone()));
@@ -218,8 +217,7 @@ impl<'a> Execution<'a> {
     fn call(&mut self, step: &Step, call: &Call) {
         let Call { protocol, is_stranger: is_anonymous, .. } = *call;
         let dict = call.dictionary(self.ids(protocol));
-        let existing =
-            self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
+        let existing = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) = existing.unwrap_or_else(|| self.connect(protocol, is_anonymous));
         let (mut events, mut pipelined, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
         let repetitions = if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times };
@@ -232,21 +230,14 @@ impl<'a> Execution<'a> {
                 handshake_bytes += self.cost.received - received_before;
             }
             let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
-            let name = client.write_call(
-                &mut Rng::new(call.seed),
-                &dict.advanced(index * dict.width.max(1)),
-                &mut bytes,
-            );
+            let name =
+                client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
             // Only HTTP/2 can leave several requests on one connection unfinished.
-            if call.is_unfinished
-                && protocol != Protocol::Etcd
-                && (call.is_spread || index + 1 == repetitions)
-            {
+            if call.is_unfinished && protocol != Protocol::Etcd && (call.is_spread || index + 1 == repetitions) {
                 bytes.pop();
             }
             if index == 0 {
-                self.cost.lacks_permission =
-                    self.has_auth && is_anonymous && needs_permission(protocol, &name);
+                self.cost.lacks_permission = self.has_auth && is_anonymous && needs_permission(protocol, &name);
                 self.begin(step, name, &bytes);
             }
             if call.is_stalled && (index == 0 || call.is_spread) {
@@ -256,9 +247,7 @@ impl<'a> Execution<'a> {
             self.cost.sent += bytes.len();
             queued_bytes += bytes.len();
             self.elapsed += match self.meter.is_repeatable {
-                true => {
-                    Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64)
-                }
+                true => Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64),
                 false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
             };
             match (call.is_spread, protocol) {
@@ -341,8 +330,7 @@ impl<'a> Execution<'a> {
                 cost.wasted += time;
             }
             // Give a single write extra time to finish, so that its effect is known.
-            let grace =
-                if cost.requests == 1 { cost.wasted.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
+            let grace = if cost.requests == 1 { cost.wasted.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
             cost.work += turn.work;
             cost.longest = cost.longest.max(time);
             cost.peak = cost.peak.max(turn.peak);

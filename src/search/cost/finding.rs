@@ -36,13 +36,8 @@ pub enum Rule {
 }
 
 impl Rule {
-    pub const ALL: [Rule; 5] = [
-        Rule::Memory,
-        Rule::Turn,
-        Rule::WastedWrite,
-        Rule::WorkWithoutPermission,
-        Rule::LogWithoutPermission,
-    ];
+    pub const ALL: [Rule; 5] =
+        [Rule::Memory, Rule::Turn, Rule::WastedWrite, Rule::WorkWithoutPermission, Rule::LogWithoutPermission];
 
     /// The fraction of this rule's limit that a step has used. `limit` is the time limit of one turn.
     pub fn utilization(self, cost: &Cost, limit: Duration) -> f64 {
@@ -58,8 +53,8 @@ impl Rule {
             }
             _ if !cost.lacks_permission => 0.0,
             Rule::WorkWithoutPermission => {
-                let allowed = TIME_PER_REQUEST * cost.requests as u32
-                    + TIME_PER_BYTE * (cost.sent + cost.received) as u32;
+                let allowed =
+                    TIME_PER_REQUEST * cost.requests as u32 + TIME_PER_BYTE * (cost.sent + cost.received) as u32;
                 cost.total.saturating_sub(allowed).div_duration_f64(limit)
             }
             Rule::LogWithoutPermission => cost.logged as f64 / LOGGED_MAX as f64,

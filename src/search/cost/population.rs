@@ -99,12 +99,8 @@ impl Population {
             let fitness = score / (1.0 + time_before.as_secs_f64() * 200.0).sqrt();
             if elites.get(index).is_none_or(|best| fitness > best.fitness * IMPROVEMENT_MIN) {
                 let steps = earlier_steps.iter().chain([step]).cloned().collect();
-                let elite = Elite {
-                    name: cost.name.clone(),
-                    score,
-                    fitness,
-                    program: Program { initial_state: start, steps },
-                };
+                let elite =
+                    Elite { name: cost.name.clone(), score, fitness, program: Program { initial_state: start, steps } };
                 if index == count { elites.push(elite) } else { elites[index] = elite }
             }
         }
@@ -131,8 +127,7 @@ impl Population {
 
     fn tournament(&self, elites: &[Elite], rng: &mut Rng) -> (String, Program) {
         let priority = |elite: &Elite| {
-            elite.fitness.sqrt()
-                / (0.1 + self.time_by_call.get(&elite.name).map_or(0.0, Duration::as_secs_f64))
+            elite.fitness.sqrt() / (0.1 + self.time_by_call.get(&elite.name).map_or(0.0, Duration::as_secs_f64))
         };
         let entrants = (0..elites.len().min(2 << rng.below(5))).map(|_| rng.pick(elites));
         let winner = entrants.max_by(|a, b| priority(a).total_cmp(&priority(b)));

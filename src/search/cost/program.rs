@@ -138,11 +138,7 @@ impl Call {
             list_group: None,
             ending: None,
             depth: sizes.sample(rng, DEPTH_MAX),
-            times: if rng.chance(0.03) {
-                log_uniform(rng, 32)
-            } else {
-                *rng.pick(&[1, 1, 1, FEW_REPETITIONS])
-            },
+            times: if rng.chance(0.03) { log_uniform(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW_REPETITIONS]) },
             is_spread: rng.chance(0.05),
             is_stranger: rng.chance(0.3),
             is_compressed: rng.chance(0.3),
@@ -208,9 +204,7 @@ impl Call {
             self.list_group = Some(group % LIST_GROUPS);
             (total_bytes, element_bytes) = self.encoded_lengths(ids);
             if let Some(max_width) = list_bytes.checked_div(element_bytes) {
-                self.width =
-                    if rng.chance(0.4) { max_width } else { sizes.sample_large(rng, max_width.max(4)) }
-                        .max(4);
+                self.width = if rng.chance(0.4) { max_width } else { sizes.sample_large(rng, max_width.max(4)) }.max(4);
                 break;
             }
         }
@@ -324,8 +318,7 @@ impl Program {
             match (rng.below(16), self.steps.get_mut(index)) {
                 (0, _) if rng.chance(0.5) => self.initial_state.has_auth ^= true,
                 (0, _) => {
-                    self.initial_state.keys =
-                        *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large])
+                    self.initial_state.keys = *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large])
                 }
                 (1 | 2, Some(_)) => drop(self.steps.remove(index)),
                 (5.., Some(Step::Call(call))) => call.mutate(sizes, rng),
@@ -344,8 +337,7 @@ impl fmt::Display for Step {
             Step::Close => write!(f, "all connections"),
             Step::Wait { millis } => write!(f, "{millis} ms"),
             Step::Call(call) => {
-                let (Call { times, width, depth, .. }, lengths) =
-                    (call, call.texts.each_ref().map(|text| text.count));
+                let (Call { times, width, depth, .. }, lengths) = (call, call.texts.each_ref().map(|text| text.count));
                 write!(f, "{times} times, width {width}, depth {depth}, texts {lengths:?}")?;
                 let flags = [
                     (call.is_spread, "spread"),

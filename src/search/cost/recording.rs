@@ -85,8 +85,7 @@ impl Recording {
         let mut rest = &decompressed[..];
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let mut line = str::from_utf8(&rest[..end]).ok()?.split(' ');
-            let (tag, number, length) =
-                (line.next()?, line.next()?.parse().ok()?, line.next()?.parse().ok()?);
+            let (tag, number, length) = (line.next()?, line.next()?.parse().ok()?, line.next()?.parse().ok()?);
             let bytes;
             (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
             let protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();

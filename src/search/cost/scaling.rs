@@ -76,12 +76,8 @@ impl Metric {
             Metric::Logged => (cost.logged, 16 << 10, 6),
             Metric::Received => (cost.received, 32 << 10, 4),
             Metric::LongestTurn => (cost.longest.as_nanos() as usize, 4_000_000, 1000),
-            Metric::Buffered if call.is_unfinished && cost.retained < 4 * cost.sent => {
-                (cost.retained, 4 << 10, 0)
-            }
-            Metric::TimeWithoutPermission if cost.lacks_permission => {
-                (cost.total.as_nanos() as usize, 3_000_000, 250)
-            }
+            Metric::Buffered if call.is_unfinished && cost.retained < 4 * cost.sent => (cost.retained, 4 << 10, 0),
+            Metric::TimeWithoutPermission if cost.lacks_permission => (cost.total.as_nanos() as usize, 3_000_000, 250),
             Metric::Buffered | Metric::TimeWithoutPermission => return 0.0,
         };
         amount.saturating_sub(fixed + per_byte * cost.sent) as f64
@@ -132,17 +128,12 @@ impl Candidates {
             if cost.added > 0 {
                 self.writers.insert((call.protocol, call.nth));
             }
-            if start.keys == InitialKeys::None
-                && cost.logged == 0
-                && cost.received > 2 * cost.sent + TEXT_BYTES.start
-            {
+            if start.keys == InitialKeys::None && cost.logged == 0 && cost.received > 2 * cost.sent + TEXT_BYTES.start {
                 self.readers.insert((call.protocol, call.nth));
             }
             for metric in Metric::ALL {
-                let (group, score) = (
-                    self.groups.entry((metric, metric.group(start.keys))).or_default(),
-                    metric.score(call, cost),
-                );
+                let (group, score) =
+                    (self.groups.entry((metric, metric.group(start.keys))).or_default(), metric.score(call, cost));
                 let slot = group.slots.entry((cost.name.clone(), cost.logged > 0)).or_default();
                 if score > slot.best.as_ref().map_or(0.0, |best| best.score) {
                     let steps = writes.iter().copied().chain([step]).cloned().collect();
@@ -163,20 +154,15 @@ impl Candidates {
     fn select(&mut self) -> Option<&mut Slot> {
         let score = |slot: &Slot| slot.best.as_ref().map_or(0.0, |best| best.score);
         let priority = |slot: &Slot| score(slot) / (0.5 + slot.time_spent.as_secs_f64());
-        let best_per_group =
-            self.groups.iter_mut().filter_map(|((metric, _), Group { slots, best_score })| {
-                let time_spent: Duration = slots.values().map(|slot| slot.time_spent).sum();
-                let slot = slots
-                    .values_mut()
-                    .filter(|slot| slot.best.is_some())
-                    .max_by(|a, b| priority(a).total_cmp(&priority(b)))?;
-                let baseline = if *best_score > 0.0 { *best_score } else { score(slot) };
-                Some((
-                    metric.weight() * priority(slot) / baseline / (0.5 + time_spent.as_secs_f64()),
-                    slot,
-                    best_score,
-                ))
-            });
+        let best_per_group = self.groups.iter_mut().filter_map(|((metric, _), Group { slots, best_score })| {
+            let time_spent: Duration = slots.values().map(|slot| slot.time_spent).sum();
+            let slot = slots
+                .values_mut()
+                .filter(|slot| slot.best.is_some())
+                .max_by(|a, b| priority(a).total_cmp(&priority(b)))?;
+            let baseline = if *best_score > 0.0 { *best_score } else { score(slot) };
+            Some((metric.weight() * priority(slot) / baseline / (0.5 + time_spent.as_secs_f64()), slot, best_score))
+        });
         let (_, slot, best_score) = best_per_group.max_by(|a, b| a.0.total_cmp(&b.0))?;
         *best_score = best_score.max(score(slot));
         Some(slot)
@@ -186,8 +172,7 @@ impl Candidates {
 impl Search<'_> {
     pub fn survey(&mut self, rng: &mut Rng) -> Result<(), String> {
         let keys = *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large]);
-        let program =
-            Program { initial_state: InitialState { has_auth: rng.chance(0.5), keys }, steps: Vec::new() };
+        let program = Program { initial_state: InitialState { has_auth: rng.chance(0.5), keys }, steps: Vec::new() };
         let outcome = self.execute(&program, Mode::Survey(rng.next_u64()));
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             if let Step::Call(call) = step {
@@ -202,8 +187,7 @@ impl Search<'_> {
     pub fn send_survey(&self, execution: &mut Execution<'_>, start: InitialState, rng: &mut Rng) {
         let readers = Vec::from_iter(self.candidates.readers.iter().copied());
         // All steps share the long text, so that a read can name what a write has created.
-        let length =
-            (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
+        let length = (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
         for _ in 0..SURVEY_STEPS {
             if execution.has_ended() {
                 break;
@@ -241,10 +225,7 @@ impl Search<'_> {
             if self.isolate(&mut candidate)? {
                 variants = self.vary_last_element(&mut candidate, rng)?;
                 self.enlarge(&mut candidate)?;
-                if matches!(
-                    candidate.metric,
-                    Metric::Allocated | Metric::Buffered | Metric::TimeWithoutPermission
-                ) {
+                if matches!(candidate.metric, Metric::Allocated | Metric::Buffered | Metric::TimeWithoutPermission) {
                     self.repeat(&candidate.program)?;
                 }
             }
@@ -266,14 +247,8 @@ impl Search<'_> {
     }
 
     /// Replaces the candidate's program if its score changes by at least the factor `min_factor`. Returns the actual factor.
-    fn try_replace(
-        &mut self,
-        candidate: &mut Candidate,
-        program: Program,
-        min_factor: f64,
-    ) -> Result<f64, String> {
-        let cost =
-            self.try_execute(&program, 3 * SURVEY_STEP_TIMEOUT)?.and_then(|mut outcome| outcome.costs.pop());
+    fn try_replace(&mut self, candidate: &mut Candidate, program: Program, min_factor: f64) -> Result<f64, String> {
+        let cost = self.try_execute(&program, 3 * SURVEY_STEP_TIMEOUT)?.and_then(|mut outcome| outcome.costs.pop());
         let (Some(Step::Call(call)), Some(cost)) = (program.steps.last(), cost) else { return Ok(0.0) };
         let score = candidate.metric.score(call, &cost);
         let factor = score / candidate.score;
@@ -304,11 +279,7 @@ impl Search<'_> {
 
     /// One element can change how the server executes a whole list. If the cost depends on a list, tries other last elements,
     /// half of them without permission.
-    fn vary_last_element(
-        &mut self,
-        candidate: &mut Candidate,
-        rng: &mut Rng,
-    ) -> Result<Vec<Outcome>, String> {
+    fn vary_last_element(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>, String> {
         let (mut program, mut outcomes) = (candidate.program.clone(), Vec::new());
         let last_index = program.steps.len() - 1;
         if let Step::Call(call @ Call { width: 1.., ending: None, .. }) = program.steps[last_index].clone()
@@ -337,11 +308,7 @@ impl Search<'_> {
         while let Some((dimension, size)) = growing.pop() {
             let larger = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
             if larger > size {
-                match self.try_replace(
-                    candidate,
-                    candidate.program.resized(dimension, larger),
-                    COST_GAIN_MIN,
-                )? {
+                match self.try_replace(candidate, candidate.program.resized(dimension, larger), COST_GAIN_MIN)? {
                     COST_GAIN_MIN.. => growing.insert(0, (dimension, larger)),
                     ..COST_RATIO_MIN
                         if candidate.metric == Metric::Logged || matches!(dimension, Dimension::Width(_)) =>

@@ -98,8 +98,7 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize, String> {
-        let meter =
-            Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
+        let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let (nodes, population, findings, children_time, executions) = Default::default();
         let sizes = SizeGenerator::from_source(args.size_max);
         let checks = if cfg!(debug_assertions) { "with" } else { "without" };
@@ -162,19 +161,15 @@ impl Search<'_> {
             (parent, program) = Default::default();
         }
         if starts_empty || rng.chance(0.2) {
-            program.initial_state = InitialState {
-                has_auth: rng.chance(0.5),
-                keys: *rng.pick(&[InitialKeys::None, InitialKeys::Many]),
-            };
+            program.initial_state =
+                InitialState { has_auth: rng.chance(0.5), keys: *rng.pick(&[InitialKeys::None, InitialKeys::Many]) };
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
         let outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
         let time_spent = outcome.costs.iter().map(|cost| cost.spent).sum();
         self.population.charge(parent, time_spent);
         let passing_steps = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
-        for (index, (step, cost)) in
-            outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate()
-        {
+        for (index, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate() {
             if starts_empty && let Step::Call(call) = step {
                 self.weights.charge(
                     (call.protocol, call.nth),
@@ -192,16 +187,13 @@ impl Search<'_> {
     /// Reports the outcome's finding if it is new and can be reproduced.
     pub fn confirm(&mut self, mut outcome: Outcome) -> Result<(), String> {
         self.end_at_long_turn(&mut outcome);
-        let is_wanted =
-            |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
-        let Some(signature) = outcome
-            .signature()
-            .filter(|signature| is_wanted(signature) && !self.findings.contains(signature))
+        let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
+        let Some(signature) =
+            outcome.signature().filter(|signature| is_wanted(signature) && !self.findings.contains(signature))
         else {
             return Ok(());
         };
-        if self.is_due_to_bug(&outcome)
-            && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
+        if self.is_due_to_bug(&outcome) && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
         {
             println!("finding after {}: {signature}", self.progress());
             let outcome = self.shrink(outcome, &signature);
@@ -224,11 +216,7 @@ impl Search<'_> {
         let setup = self.setup(program.initial_state);
         let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
         let in_child = |reporter: &child::Reporter| {
-            self.args
-                .bug
-                .iter()
-                .filter(|_| !matches!(mode, Mode::WithoutBug))
-                .for_each(PlantedDefect::enable);
+            self.args.bug.iter().filter(|_| !matches!(mode, Mode::WithoutBug)).for_each(PlantedDefect::enable);
             let file = if let Mode::Record(file) = mode { Some(file) } else { None };
             let step_timeout = match mode {
                 Mode::Survey(_) => Some(SURVEY_STEP_TIMEOUT),
@@ -240,18 +228,12 @@ impl Search<'_> {
             if self.protocol.write_protocol() == Protocol::Consul {
                 execution.fill_catalog();
             }
-            let steps = program
-                .steps
-                .iter()
-                .map_while(|step| (!execution.has_ended()).then(|| (step, execution.step(step))));
+            let steps =
+                program.steps.iter().map_while(|step| (!execution.has_ended()).then(|| (step, execution.step(step))));
             let last = steps.fold(None, |_, last| Some(last));
             match mode {
-                Mode::Probe(seed) => {
-                    self.probe(&mut execution, program.initial_state, last, &mut Rng::new(seed))
-                }
-                Mode::Survey(seed) => {
-                    self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed))
-                }
+                Mode::Probe(seed) => self.probe(&mut execution, program.initial_state, last, &mut Rng::new(seed)),
+                Mode::Survey(seed) => self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed)),
                 _ => {}
             }
             execution.violated_rule.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
@@ -284,13 +266,7 @@ impl Search<'_> {
         outcome
     }
 
-    fn probe(
-        &self,
-        execution: &mut Execution<'_>,
-        start: InitialState,
-        last: Option<(&Step, Cost)>,
-        rng: &mut Rng,
-    ) {
+    fn probe(&self, execution: &mut Execution<'_>, start: InitialState, last: Option<(&Step, Cost)>, rng: &mut Rng) {
         let end = if last.is_some() { execution.elapsed * 2 } else { Duration::MAX };
         // Repetitions tend to use up the rest of the execution's time.
         let can_amplify = last.is_some() && rng.chance(0.25);
@@ -305,8 +281,7 @@ impl Search<'_> {
             }
             let original = last.as_ref().filter(|_| index < VARIANTS);
             let step = next.or_else(|| original?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
-                let step =
-                    Step::random(self.weights.choose(start.keys == InitialKeys::Many, rng), &self.sizes, rng);
+                let step = Step::random(self.weights.choose(start.keys == InitialKeys::Many, rng), &self.sizes, rng);
                 if execution.elapsed > long_texts_until { step.with_short_texts() } else { step }
             });
             next = amplify(&step, &execution.step(&step));
@@ -355,8 +330,7 @@ impl Search<'_> {
         let control = self.execute(&outcome.program, Mode::WithoutBug);
         let is_cheaper = match (&outcome.finding, outcome.costs.last(), control.costs.last()) {
             (Some(Finding::Exceeded(rule)), Some(with_bug), Some(without_bug)) => {
-                2.0 * rule.utilization(without_bug, self.meter.limit)
-                    < rule.utilization(with_bug, self.meter.limit)
+                2.0 * rule.utilization(without_bug, self.meter.limit) < rule.utilization(with_bug, self.meter.limit)
             }
             _ => true,
         };
@@ -400,8 +374,7 @@ impl Search<'_> {
         let words: Vec<&str> =
             signature.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
         let path = directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
-        let result =
-            std::fs::create_dir_all(directory).and_then(|()| self.write_recording(&outcome.program, &path));
+        let result = std::fs::create_dir_all(directory).and_then(|()| self.write_recording(&outcome.program, &path));
         result.map_err(|error| format!("cannot write {}: {error}; check --keep", path.display()))
     }
 

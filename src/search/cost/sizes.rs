@@ -23,16 +23,12 @@ pub struct SizeGenerator {
 impl SizeGenerator {
     /// Every integer constant up to `max` counts as a limit, and so does every power of two.
     pub fn from_source(max: usize) -> SizeGenerator {
-        let pattern =
-            Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);").expect("a valid pattern");
-        let mut paths =
-            CRATES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).to_vec();
+        let pattern = Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);").expect("a valid pattern");
+        let mut paths = CRATES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).to_vec();
         let mut constants = BTreeSet::new();
         while let Some(path) = paths.pop() {
             if let Ok(entries) = path.read_dir() {
-                paths.extend(
-                    entries.flatten().map(|entry| entry.path()).filter(|path| !path.ends_with("tests")),
-                );
+                paths.extend(entries.flatten().map(|entry| entry.path()).filter(|path| !path.ends_with("tests")));
             } else if let Ok(text) = std::fs::read_to_string(path) {
                 constants.extend(pattern.captures_iter(&text).filter_map(|captures| evaluate(&captures[1])));
             }
@@ -63,8 +59,7 @@ impl SizeGenerator {
 
     /// The limits between two sizes, with and without room for a header, in ascending order.
     pub fn limits_between(&self, low: usize, high: usize) -> Vec<usize> {
-        let candidates =
-            self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
+        let candidates = self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
         candidates.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()
     }
 

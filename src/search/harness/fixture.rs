@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use quorate_base::ports::{BlockingDisk, Listener};
-use quorate_base::{
-    BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
-};
+use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
 use quorate_journal::{ExpectedOwner, Params};
@@ -50,9 +48,7 @@ pub struct Setup {
 }
 
 /// A client protocol. The corpus stores the discriminants, so add new variants at the end.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
 pub enum Protocol {
     Native,
     Zk,
@@ -78,11 +74,8 @@ impl Protocol {
     }
 
     pub fn client(self, is_anonymous: bool) -> Box<dyn RandomClient> {
-        let account = if is_anonymous {
-            Account::default()
-        } else {
-            Account { name: USER.into(), secret: TOKEN.into() }
-        };
+        let account =
+            if is_anonymous { Account::default() } else { Account { name: USER.into(), secret: TOKEN.into() } };
         match self {
             Protocol::Native => Box::new(calls::native::NativeClient::new(Account::default())),
             Protocol::Zk => Box::new(calls::zk::ZkClient::new(account)),
@@ -105,38 +98,22 @@ impl Protocol {
 
 /// Encodes a PUT request with Consul's management token.
 pub fn consul_put(path: &str, body: &str) -> Vec<u8> {
-    calls::responses::format_request(
-        "PUT",
-        &format!("/v1/{path}"),
-        &format!("X-Consul-Token: {TOKEN}\r\n"),
-        body,
-    )
-    .into()
+    calls::responses::format_request("PUT", &format!("/v1/{path}"), &format!("X-Consul-Token: {TOKEN}\r\n"), body)
+        .into()
 }
 
 /// Formats the disk for a single voter, and builds the core stages with channels for two edges.
-pub(crate) fn build_core(
-    setup: Setup,
-    now: Nanos,
-    disk: &mut impl BlockingDisk,
-) -> (CoreStages, [EdgeChannels; 2]) {
+pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk) -> (CoreStages, [EdgeChannels; 2]) {
     let mut params = Params::default();
     if setup.is_quick {
-        params =
-            Params { segment_bytes: 3 << 20, header_slots: 10, window_batches: 4, segments: 2, ..params };
+        params = Params { segment_bytes: 3 << 20, header_slots: 10, window_batches: 4, segments: 2, ..params };
     }
-    let members = Membership::new(vec![Member::new(
-        LOCAL_MEMBER.id,
-        LOCAL_MEMBER.incarnation,
-        Role::Voter,
-        "127.0.0.1:7400",
-    )]);
-    quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params)
-        .expect("an empty disk");
+    let members =
+        Membership::new(vec![Member::new(LOCAL_MEMBER.id, LOCAL_MEMBER.incarnation, Role::Voter, "127.0.0.1:7400")]);
+    quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params).expect("an empty disk");
     let opened = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
     let order = OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
-    let mut tuning =
-        Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
+    let mut tuning = Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }

@@ -111,8 +111,8 @@ pub fn cross_over(input: &[u8], other: &[u8], seed: u64) -> Vec<u8> {
 }
 
 fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let offset = (0..bytes.len())
-        .find(|offset| bytes[*offset] == separator[0] && bytes[*offset..].starts_with(separator))?;
+    let offset =
+        (0..bytes.len()).find(|offset| bytes[*offset] == separator[0] && bytes[*offset..].starts_with(separator))?;
     Some((&bytes[..offset], &bytes[offset + separator.len()..]))
 }
 
@@ -136,14 +136,10 @@ mod tests {
     fn the_node_survives_the_corpus() {
         for target in [Target::Native, Target::Zk, Target::Etcd, Target::Consul, Target::Peer] {
             let name = format!("tests/fuzz/corpus/{target:?}.gz").to_lowercase();
-            let file =
-                std::fs::File::open(format!("{}/../../../{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+            let file = std::fs::File::open(format!("{}/../../../{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
             for (number, line) in (1..).zip(BufReader::new(flate2::read::GzDecoder::new(file)).lines()) {
                 let input = hex::decode(line.unwrap()).unwrap();
-                assert!(
-                    std::panic::catch_unwind(|| target.run(&input, || ())).is_ok(),
-                    "line {number} of {name}"
-                );
+                assert!(std::panic::catch_unwind(|| target.run(&input, || ())).is_ok(), "line {number} of {name}");
             }
         }
     }

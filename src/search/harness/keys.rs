@@ -36,9 +36,7 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
     for keys in keys.chunks(if value_bytes == 0 { KEYS_PER_REQUEST } else { 1 }) {
         let mut bytes = Vec::new();
         match protocol {
-            Protocol::Zk => {
-                keys.iter().for_each(|key| write_frame(&mut bytes, |out| zk_create(key, &value, out)))
-            }
+            Protocol::Zk => keys.iter().for_each(|key| write_frame(&mut bytes, |out| zk_create(key, &value, out))),
             Protocol::Consul => {
                 let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{encoded}"}}}}"#);
                 bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
@@ -48,11 +46,7 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
         node.play_all([Event::Bytes { slot, bytes }]);
     }
     node.play_all([Event::Close { slot }]);
-    assert!(
-        node.state_size().0 >= count as u64,
-        "the node rejected the keys: {}",
-        node.output[&slot].escape_ascii()
-    );
+    assert!(node.state_size().0 >= count as u64, "the node rejected the keys: {}", node.output[&slot].escape_ascii());
 }
 
 pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {

@@ -94,12 +94,7 @@ pub struct Turn {
 impl std::fmt::Display for Turn {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let budgets = self.work as f64 / quorate_base::work::TURN_BUDGET as f64;
-        write!(
-            f,
-            "{} turn of {:.1} ms, counted as {budgets:.2} budgets",
-            self.stage,
-            self.cpu.as_secs_f64() * 1e3
-        )
+        write!(f, "{} turn of {:.1} ms, counted as {budgets:.2} budgets", self.stage, self.cpu.as_secs_f64() * 1e3)
     }
 }
 
@@ -216,8 +211,7 @@ impl Node {
     pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
         let (origin, first_sequence, mut commands) = (self.origin, self.submitted + 1, Vec::new());
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
-            let envelope =
-                Envelope { realm: realm as u8, kind: *kind, origin, sequence, ..Envelope::default() };
+            let envelope = Envelope { realm: realm as u8, kind: *kind, origin, sequence, ..Envelope::default() };
             envelope.write(payload, &mut commands);
             self.submitted = sequence;
         }
@@ -262,8 +256,7 @@ impl Node {
         let (now, events, mut next) = (self.ports.now, self.next_events(), ports::Turn::IDLE);
         self.lap();
         if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
-            should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job()))
-                .then_some(())?;
+            should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job())).then_some(())?;
             self.core.last_turns = LastTurns::default();
         }
         for (stage, name) in STAGES {
@@ -375,12 +368,9 @@ impl Node {
                     identity: peer_identity,
                 }
             }
-            Event::ConnectPeer { slot } => NetEvent::Accepted {
-                conn: self.conn(slot),
-                listener: Listener::PEERS,
-                from: local,
-                identity: None,
-            },
+            Event::ConnectPeer { slot } => {
+                NetEvent::Accepted { conn: self.conn(slot), listener: Listener::PEERS, from: local, identity: None }
+            }
             Event::Bytes { slot, ref bytes } => NetEvent::Bytes { conn: self.conn(slot), bytes },
             Event::Stall { slot } => {
                 self.stalled.insert(self.conn(slot));

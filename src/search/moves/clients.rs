@@ -12,8 +12,7 @@ use crate::cluster::{Cluster, Conn, INITIAL_NODES, Port};
 const TTL_S: u64 = 10;
 const TIMEOUT: Nanos = Nanos(1_500_000_000);
 /// Errors which guarantee that a request had no effect.
-const REJECTIONS: [&str; 5] =
-    ["no leader", "corrupt cluster", "user name is empty", "is loading", "lease not found"];
+const REJECTIONS: [&str; 5] = ["no leader", "corrupt cluster", "user name is empty", "is loading", "lease not found"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
@@ -98,20 +97,14 @@ impl Client {
         self.role = Role::Watcher;
     }
 
-    pub fn step(
-        &mut self,
-        now: Nanos,
-        clusters: &mut [SimCluster; 2],
-        oracle: &mut Oracle,
-    ) -> Result<(), String> {
+    pub fn step(&mut self, now: Nanos, clusters: &mut [SimCluster; 2], oracle: &mut Oracle) -> Result<(), String> {
         if let Some((side, conn)) = self.connection {
             let received = clusters[side].receive(conn);
             let mut out = Vec::new();
             let mut keep_open = received.is_some();
             for event in self.grpc.receive(&received.unwrap_or_default(), &mut out)? {
-                keep_open &= self
-                    .on_grpc_event(now, event, oracle)
-                    .map_err(|error| format!("client {}: {error}", self.id))?;
+                keep_open &=
+                    self.on_grpc_event(now, event, oracle).map_err(|error| format!("client {}: {error}", self.id))?;
             }
             let is_timed_out = |(pending, sent_at, _): &(PendingCall, Nanos, _)| {
                 !matches!(pending, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
@@ -124,10 +117,7 @@ impl Client {
                 (self.connection, self.pending) = (None, None);
             }
         }
-        if self.pending.is_some()
-            || now < self.next_at
-            || self.role == Role::Watcher && !oracle.is_target_open
-        {
+        if self.pending.is_some() || now < self.next_at || self.role == Role::Watcher && !oracle.is_target_open {
             return Ok(());
         }
         let (side, conn) = match self.connection {
@@ -138,8 +128,7 @@ impl Client {
                 } else {
                     SOURCE
                 };
-                let conn =
-                    clusters[side].connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
+                let conn = clusters[side].connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
                 clusters[side].send(conn, &self.grpc.connect());
                 self.revision = if self.role == Role::Watcher { self.revision } else { 0 };
                 *self.connection.insert((side, conn))
@@ -175,16 +164,13 @@ impl Client {
             0..=3 => {
                 let first = self.rng.below(8) * 100;
                 let puts = (first..first + 100).map(|key| put(&format!("many/{key}"), &value, 0));
-                let txn =
-                    message(|out| puts.for_each(|put| put_message(out, 2, |out| put_bytes(out, 2, &put))));
+                let txn = message(|out| puts.for_each(|put| put_message(out, 2, |out| put_bytes(out, 2, &put))));
                 (PendingCall::Write(value), "KV/Txn", txn)
             }
             4 => (PendingCall::Other, "KV/DeleteRange", range("many/", "many0")),
-            5..=6 => (
-                PendingCall::Other,
-                "KV/Compact",
-                message(|out| put_number(out, 1, oracle.acked_revision.max(1))),
-            ),
+            5..=6 => {
+                (PendingCall::Other, "KV/Compact", message(|out| put_number(out, 1, oracle.acked_revision.max(1))))
+            }
             7..=30 => (PendingCall::Other, "KV/DeleteRange", range(&key, "")),
             31..=70 => (PendingCall::Read(oracle.acked_revision), "KV/Range", range("k/", "k0")),
             // A serializable read shows the client's own writes.
@@ -228,9 +214,7 @@ impl Client {
     /// Returns false if the client should close this connection.
     fn on_grpc_event(&mut self, now: Nanos, event: GrpcEvent, oracle: &mut Oracle) -> Result<bool, String> {
         match (event, &mut self.pending) {
-            (GrpcEvent::Message(_, response), Some((PendingCall::Watch, ..))) => {
-                self.on_events(&response, oracle)
-            }
+            (GrpcEvent::Message(_, response), Some((PendingCall::Watch, ..))) => self.on_events(&response, oracle),
             (GrpcEvent::Message(_, message), Some((.., response))) => {
                 *response = message;
                 Ok(true)
@@ -242,10 +226,7 @@ impl Client {
                 if let Some((lease, expires_at)) = self.lease.take_if(|_| is_expired)
                     && now < expires_at
                 {
-                    return Err(format!(
-                        "lease {lease:x} has ended {} ms early",
-                        expires_at.since(now).as_millis()
-                    ));
+                    return Err(format!("lease {lease:x} has ended {} ms early", expires_at.since(now).as_millis()));
                 }
                 let (revision, expires_at) =
                     (number_in(bytes_field(&response, 1), 3), sent_at.plus(Nanos::from_millis(TTL_S * 1000)));
@@ -254,9 +235,7 @@ impl Client {
                         self.revision = revision;
                         oracle.on_acknowledged(revision, &value)?;
                     }
-                    PendingCall::Write(value)
-                        if REJECTIONS.iter().any(|rejection| text.contains(rejection)) =>
-                    {
+                    PendingCall::Write(value) if REJECTIONS.iter().any(|rejection| text.contains(rejection)) => {
                         oracle.on_rejected(value)
                     }
                     _ if code != 0 => {}
@@ -270,8 +249,7 @@ impl Client {
                     PendingCall::Renew => {
                         oracle.count("renewals acknowledged");
                         self.lease.iter_mut().for_each(|lease| lease.1 = expires_at);
-                        let pause_ms =
-                            if self.id.is_multiple_of(2) { 20 } else { self.rng.between(1, TTL_S * 900) };
+                        let pause_ms = if self.id.is_multiple_of(2) { 20 } else { self.rng.between(1, TTL_S * 900) };
                         self.next_at = now.plus(Nanos::from_millis(pause_ms));
                     }
                     _ => {}
@@ -301,10 +279,7 @@ impl Client {
             if self.revision != 0 && revision != self.revision + 1 {
                 return Err(format!("a watch has revision {revision} after {}", self.revision));
             }
-            oracle.check_events(
-                revision,
-                &group.iter().map(|(_, change)| change.clone()).collect::<Vec<_>>(),
-            )?;
+            oracle.check_events(revision, &group.iter().map(|(_, change)| change.clone()).collect::<Vec<_>>())?;
             oracle.count("revisions watched");
             self.revision = revision;
         }

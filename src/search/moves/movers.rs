@@ -77,20 +77,12 @@ impl Movers {
 
     /// Submits the command to each node that considers itself the leader. Returns whether any node accepted it.
     pub fn send_command(&mut self, command: MoveCommand) -> bool {
-        let accepts =
-            |node: &mut Node| node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok();
-        self.nodes
-            .values_mut()
-            .map(accepts)
-            .fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
+        let accepts = |node: &mut Node| node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok();
+        self.nodes.values_mut().map(accepts).fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
     }
 
     pub fn report(&self) -> Value {
-        self.nodes
-            .values()
-            .map(|node| node.mailbox.report())
-            .filter(|report| !report["order"].is_null())
-            .collect()
+        self.nodes.values().map(|node| node.mailbox.report()).filter(|report| !report["order"].is_null()).collect()
     }
 
     pub fn step(&mut self, now: Nanos, [source, target]: &mut [SimCluster; 2]) {
@@ -113,8 +105,7 @@ impl Movers {
                     node.mover.on_bytes(now, *link_id, bytes);
                     link.inbound.pop_front();
                 }
-                let is_closed =
-                    self.is_disconnected || link.inbound.front().is_some_and(|(due_at, _)| *due_at <= now);
+                let is_closed = self.is_disconnected || link.inbound.front().is_some_and(|(due_at, _)| *due_at <= now);
                 if is_closed {
                     has_events = true;
                     node.mover.on_closed(*link_id, "the connection has ended");
@@ -150,14 +141,11 @@ impl Movers {
 
 impl Node {
     fn new(cluster: &SimCluster, id: u8) -> Option<Node> {
-        let servers = (1..=INITIAL_NODES)
-            .map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false })
-            .collect();
+        let servers =
+            (1..=INITIAL_NODES).map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false }).collect();
         let spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
-        let (services, mailbox) = (
-            Services { user: None, random: simulated::random, create_spool: spool },
-            Arc::new(Mailbox::new(|| {})),
-        );
+        let (services, mailbox) =
+            (Services { user: None, random: simulated::random, create_spool: spool }, Arc::new(Mailbox::new(|| {})));
         let mover = Mover::new(Config { servers }, services, cluster.mover_channels(id)?, mailbox.clone());
         Some(Node { mover, mailbox, deadline: Nanos(0), links: BTreeMap::new() })
     }

@@ -43,8 +43,7 @@ impl Oracle {
         {
             return Err(format!("the way back is closed, or the proof has failed: {error}"));
         }
-        self.is_target_open =
-            clusters[TARGET].machines().all(|machine| machine.kv().move_state().phase != Phase::None);
+        self.is_target_open = clusters[TARGET].machines().all(|machine| machine.kv().move_state().phase != Phase::None);
         for (side, cluster) in clusters.iter().enumerate() {
             let kv = cluster.newest_state().kv();
             if side == TARGET && matches!(move_state.phase, Phase::None | Phase::Loading) {
@@ -67,10 +66,7 @@ impl Oracle {
             let (view, mut changes_by_revision) = (kv.read_view(), BTreeMap::<u64, Vec<Change>>::new());
             view.walk(&mut view.walk_after(from), &mut { usize::MAX }, |change| {
                 let value = (!change.is_deletion).then(|| change.record.value.to_vec());
-                changes_by_revision
-                    .entry(change.revision.0)
-                    .or_default()
-                    .push((change.record.key.to_vec(), value));
+                changes_by_revision.entry(change.revision.0).or_default().push((change.record.key.to_vec(), value));
             });
             for revision in from + 1..=kv.revision() {
                 self.add(revision, changes_by_revision.remove(&revision).unwrap_or_default())?;
@@ -112,18 +108,12 @@ impl Oracle {
     pub fn on_acknowledged(&mut self, revision: u64, value: &[u8]) -> Result<(), String> {
         self.count("writes acknowledged");
         self.acked_revision = self.acked_revision.max(revision);
-        match self
-            .history
-            .get(&revision)
-            .into_iter()
-            .flatten()
-            .any(|(_, recorded)| recorded.as_deref() == Some(value))
+        match self.history.get(&revision).into_iter().flatten().any(|(_, recorded)| recorded.as_deref() == Some(value))
         {
             true => Ok(()),
-            false => Err(format!(
-                "the write of {} was acknowledged, but revision {revision} lacks it",
-                value.escape_ascii()
-            )),
+            false => {
+                Err(format!("the write of {} was acknowledged, but revision {revision} lacks it", value.escape_ascii()))
+            }
         }
     }
 

@@ -41,11 +41,8 @@ impl World<'_> {
             Outage::NewLeader => vec![Fault::Disconnect, kill(leader)],
             Outage::Restart => (1..=INITIAL_NODES).map(kill).collect(),
             Outage::WithinSwitch => {
-                let command =
-                    MoveCommand::Switch { leave_clients: true, is_port_closed: false, pause_max: TIMEOUT };
-                self.wait_for("the fence", Some(command), |world| {
-                    world.move_state().phase == Phase::Fencing
-                })?;
+                let command = MoveCommand::Switch { leave_clients: true, is_port_closed: false, pause_max: TIMEOUT };
+                self.wait_for("the fence", Some(command), |world| world.move_state().phase == Phase::Fencing)?;
                 self.movers.frozen_node = Some(leader);
                 Vec::new()
             }
@@ -60,11 +57,7 @@ impl World<'_> {
         let is_leading = |world: &World<'_>| world.move_state().phase == Phase::Leading;
         self.wait_for("a failed proof", Some(SWITCH), |world| {
             is_leading(world)
-                || world
-                    .move_state()
-                    .verification
-                    .as_ref()
-                    .is_some_and(|verification| verification.failure.is_some())
+                || world.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_some())
         })?;
         if !is_leading(self) {
             let loads = self.move_state().loads;
@@ -74,9 +67,9 @@ impl World<'_> {
             self.wait_for("the switch", Some(SWITCH), is_leading)?;
         }
         match keys.iter().find(|key| !self.has_key(key)) {
-            Some(key) => Err(format!(
-                "the switch has lost the key `{key}`, which the restored cluster had acknowledged"
-            )),
+            Some(key) => {
+                Err(format!("the switch has lost the key `{key}`, which the restored cluster had acknowledged"))
+            }
             None => Ok(()),
         }
     }
@@ -102,10 +95,7 @@ impl World<'_> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
             if self.now > deadline {
-                return Err(format!(
-                    "the restore has timed out waiting for {goal}: {:#}",
-                    self.movers.report()
-                ));
+                return Err(format!("the restore has timed out waiting for {goal}: {:#}", self.movers.report()));
             }
             if let Some(command) = command.filter(|_| self.now.as_millis().is_multiple_of(50)) {
                 self.send_command(command);
@@ -117,9 +107,7 @@ impl World<'_> {
 
     /// Writes a key to the source, without retries. A second version of a key that the target lacks would reveal the restore.
     fn put_on_source(&mut self, key: &str) -> Result<(), String> {
-        self.wait_for("a leader of the old cluster", None, |world| {
-            world.clusters[SOURCE].leader().is_some()
-        })?;
+        self.wait_for("a leader of the old cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
         (0..200).try_for_each(|_| self.step_without_clients())?;
         let (conn, mut grpc) = (self.clusters[SOURCE].connect(1, Port::Etcd), GrpcClient::default());
         let mut out = grpc.connect();

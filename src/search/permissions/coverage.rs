@@ -36,8 +36,7 @@ impl Coverage {
         row.accepted += connection.response_counts().accepted;
         row.rejected += connection.response_counts().rejected;
         row.connections += 1;
-        row.disconnects +=
-            u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
+        row.disconnects += u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
         row.names.extend(connection.calls);
     }
 
@@ -45,9 +44,9 @@ impl Coverage {
     pub fn check(&self) -> Result<(), String> {
         for (protocol, names) in &self.all_calls {
             let is_sent = |name| {
-                self.rows.iter().any(|((row_protocol, _), row)| {
-                    row_protocol == protocol && row.names.contains::<String>(name)
-                })
+                self.rows
+                    .iter()
+                    .any(|((row_protocol, _), row)| row_protocol == protocol && row.names.contains::<String>(name))
             };
             if let Some(name) = names.iter().find(|&name| !is_sent(name)) {
                 return Err(format!("no {protocol:?} client has sent {name}; check its generator"));
@@ -60,12 +59,9 @@ impl Coverage {
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "protocol client         calls      sent  accepted   refused connections  hang-ups")?;
-        for ((protocol, role), Row { names, sent, accepted, rejected, connections, disconnects }) in
-            &self.rows
-        {
+        for ((protocol, role), Row { names, sent, accepted, rejected, connections, disconnects }) in &self.rows {
             let calls = format!("{}/{}", names.len(), self.all_calls[protocol].len());
-            let [protocol, role] =
-                [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
+            let [protocol, role] = [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
             writeln!(
                 f,
                 "{protocol:9}{role:10}{calls:>10}{sent:10}{accepted:10}{rejected:10}{connections:12}{disconnects:10}"

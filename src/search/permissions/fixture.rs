@@ -128,9 +128,7 @@ impl Owner<'_> {
         self.cluster.kill(INITIAL_NODES);
         match as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len() {
             3 => Ok(()),
-            count => {
-                Err(format!("the cluster has {count} members after the removal of node {INITIAL_NODES}"))
-            }
+            count => Err(format!("the cluster has {count} members after the removal of node {INITIAL_NODES}")),
         }
     }
 
@@ -181,11 +179,7 @@ impl Owner<'_> {
                     rules += &format!("{kind}_prefix \"{zone}\" {{ policy = \"{policy}\" }}\n");
                 }
             }
-            self.consul(
-                "PUT",
-                "acl/policy",
-                json!({ "Name": name, "Rules": rules, "Description": TENANT_SECRET }),
-            )?;
+            self.consul("PUT", "acl/policy", json!({ "Name": name, "Rules": rules, "Description": TENANT_SECRET }))?;
             self.consul("PUT", "acl/token", json!({ "SecretID": secret, "Policies": [{ "Name": name }] }))?;
         }
         self.consul("PUT", "acl/role", json!({ "Name": PRIVATE_ZONE, "Description": TENANT_SECRET }))?;
@@ -200,8 +194,7 @@ impl Owner<'_> {
             (SECRET, SECRET),
         ];
         instances.into_iter().try_for_each(|(node, service)| self.register(node, service, 80))?;
-        let service =
-            json!({ "Name": PRIVATE_ZONE, "Tags": [SECRET], "Check": { "TTL": "1000h", "Name": SECRET } });
+        let service = json!({ "Name": PRIVATE_ZONE, "Tags": [SECRET], "Check": { "TTL": "1000h", "Name": SECRET } });
         self.consul("PUT", "agent/service/register", service)?;
         for zone in [PRIVATE_ZONE, READ_ONLY_ZONE] {
             self.lock(zone, &format!("{zone}/lock"), "")?;
@@ -228,8 +221,7 @@ impl Owner<'_> {
     /// Creates a Consul session and a key that is deleted when the session ends.
     pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<(), String> {
         let secret = secret_of(node);
-        let session =
-            json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
+        let session = json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
         let session = self.consul("PUT", "session/create", session)?;
         let path = format!("kv/{key}?acquire={}", session["ID"].as_str().unwrap_or_default());
         self.consul("PUT", &path, Value::from(secret)).map(drop)
@@ -245,8 +237,7 @@ impl Owner<'_> {
         for path in ["/zookeeper/quota", "/zookeeper", "/"] {
             let mut record = zk_acl("");
             record.put_i32(-1);
-            self.zk(op::SET_ACL, path, &record)?
-                .map_err(|code| format!("setACL of {path} failed with code {code}"))?;
+            self.zk(op::SET_ACL, path, &record)?.map_err(|code| format!("setACL of {path} failed with code {code}"))?;
         }
         Ok(())
     }
@@ -285,11 +276,7 @@ fn zk_acl(name: &str) -> Vec<u8> {
     entries.extend(name.is_empty().then(|| (ZK_READ, "world", "anyone".into())));
     for role in [Role::Tenant, Role::Workload] {
         for (_, can_write) in role.zones().iter().filter(|(zone, _)| name.starts_with(zone)) {
-            entries.push((
-                if *can_write { ZK_ALL_BUT_ADMIN } else { ZK_READ },
-                "digest",
-                digest(&role.account()),
-            ));
+            entries.push((if *can_write { ZK_ALL_BUT_ADMIN } else { ZK_READ }, "digest", digest(&role.account())));
         }
     }
     let mut out = Vec::new();

@@ -39,18 +39,14 @@ impl<'a> Owner<'a> {
     /// Logs in at the etcd port.
     pub fn log_in(&mut self) -> Result<(), String> {
         let account = Role::Owner.account();
-        let response =
-            self.etcd("auth/authenticate", json!({ "name": account.name, "password": account.secret }))?;
+        let response = self.etcd("auth/authenticate", json!({ "name": account.name, "password": account.secret }))?;
         self.etcd_token = format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default());
         Ok(())
     }
 
     /// Calls the etcd gateway. `path` follows `/v3/`.
     pub fn etcd(&mut self, path: &str, body: Value) -> Result<Value, String> {
-        self.http(
-            Port::Etcd,
-            &format_request("POST", &format!("/v3/{path}"), &self.etcd_token, &body.to_string()),
-        )
+        self.http(Port::Etcd, &format_request("POST", &format!("/v3/{path}"), &self.etcd_token, &body.to_string()))
     }
 
     /// Calls Consul's API. `path` follows `/v1/`.
@@ -95,8 +91,7 @@ impl<'a> Owner<'a> {
                 }
             }
         });
-        result
-            .map_err(|error| format!("the owner's ZooKeeper request {operation} for {path} failed: {error}"))
+        result.map_err(|error| format!("the owner's ZooKeeper request {operation} for {path} failed: {error}"))
     }
 
     /// Closes the connection to this port, so that the next request reconnects to the next member. A ZooKeeper session is left to

@@ -93,13 +93,7 @@ impl Protocol {
 fn admin_calls() -> Vec<String> {
     let data = StateView::page_names().map(|name| format!("GET /data/{name}"));
     let commands = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
-    ENDPOINTS
-        .iter()
-        .map(|call| call.name.to_owned())
-        .chain(data)
-        .chain(commands)
-        .chain(["GET /".into()])
-        .collect()
+    ENDPOINTS.iter().map(|call| call.name.to_owned()).chain(data).chain(commands).chain(["GET /".into()]).collect()
 }
 
 /// A removed member, which still has its key, its certificate and the cluster's secret. It makes one request per connection.
@@ -123,9 +117,8 @@ impl RandomClient for RemovedMember {
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let name = rng.pick(&self.call_names()).clone();
         let command = name.strip_prefix("order ").map(|call| admin::fill_arguments(call, rng, dict));
-        self.query = PeerQuery::Page(
-            command.map_or(name.clone(), |(method, target)| format!("order {method} {target}")),
-        );
+        self.query =
+            PeerQuery::Page(command.map_or(name.clone(), |(method, target)| format!("order {method} {target}")));
         out.extend(self.query.encode());
         name
     }
@@ -144,13 +137,9 @@ impl RandomClient for RemovedMember {
     }
 
     fn call_names(&self) -> Vec<String> {
-        let commands = ENDPOINTS
-            .iter()
-            .filter(|call| !call.name.starts_with("GET"))
-            .map(|call| format!("order {}", call.name));
-        commands
-            .chain(["node", "trace last", "hour batch disk", "connections requests"].map(String::from))
-            .collect()
+        let commands =
+            ENDPOINTS.iter().filter(|call| !call.name.starts_with("GET")).map(|call| format!("order {}", call.name));
+        commands.chain(["node", "trace last", "hour batch disk", "connections requests"].map(String::from)).collect()
     }
 
     fn response_counts(&self) -> ResponseCounts {

@@ -57,13 +57,10 @@ impl<'a> Search<'a> {
     ) -> Result<Search<'a>, String> {
         let removed_key = cluster.dir_key(INITIAL_NODES)?;
         let mut protocols = Vec::new();
-        for &protocol in
-            if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols }
-        {
+        for &protocol in if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols } {
             if protocol != Protocol::Admin || !cluster.is_simulated() {
                 protocols.extend(vec![protocol; protocol.weight()]);
-                let names =
-                    MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_key).call_names());
+                let names = MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_key).call_names());
                 coverage.all_calls.insert(protocol, names.into_iter().flatten().collect());
             }
         }
@@ -75,8 +72,8 @@ impl<'a> Search<'a> {
         owner.trigger_watches(0)?;
         // The members register themselves in the catalog and the tree.
         owner.cluster.wait(2 * ROUND_DURATION)?;
-        let expiring = [Realm::Kv, Realm::Catalog, Realm::Tree]
-            .map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
+        let expiring =
+            [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
         let expiring = expiring.into_iter().collect::<Result<_, _>>()?;
         let state = State::read(&mut owner)?;
         coverage.protected_objects = state.protected().len();

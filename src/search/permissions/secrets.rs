@@ -31,8 +31,7 @@ impl Scanner {
             texts.push(TENANT_SECRET.into());
         }
         let numbers = [varint, lease.to_le_bytes().into(), lease.to_be_bytes().into()];
-        let encoded =
-            texts.into_iter().map(String::into_bytes).chain(numbers).flat_map(|secret| encodings(&secret));
+        let encoded = texts.into_iter().map(String::into_bytes).chain(numbers).flat_map(|secret| encodings(&secret));
         let literal = |bytes: Vec<u8>| bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect::<String>();
         let pattern = format!("(?-u){}", encoded.map(literal).collect::<Vec<_>>().join("|"));
         Scanner(Regex::new(&pattern).expect("a list of literals is a valid pattern"))

@@ -99,14 +99,7 @@ impl State {
         Ok(state)
     }
 
-    fn add(
-        &mut self,
-        (realm, kind): (Realm, &str),
-        zone: Zone,
-        names: &[&str],
-        numbers: &[u64],
-        content: String,
-    ) {
+    fn add(&mut self, (realm, kind): (Realm, &str), zone: Zone, names: &[&str], numbers: &[u64], content: String) {
         let id = format!("{realm:?} {kind} {names:?}");
         let names = names.iter().map(|name| name.to_string()).collect();
         self.objects.insert(id, Object { realm, zone, names, numbers: numbers.to_vec(), content });
@@ -124,8 +117,7 @@ impl State {
             }
         }
         let members = owner.etcd("cluster/member/list", json!({ "linearizable": true }))?;
-        let ids: Vec<u64> =
-            as_list(&members["members"]).iter().map(|member| as_number(&member["ID"])).collect();
+        let ids: Vec<u64> = as_list(&members["members"]).iter().map(|member| as_number(&member["ID"])).collect();
         self.add((Realm::Kv, "members"), Zone::Protected, &[], &ids, members["members"].to_string());
         // Every change of a user or role raises the revision in `auth/status`. The read at revision 1 detects a compaction.
         let users = owner.etcd("auth/user/list", json!({}))?;
@@ -166,20 +158,12 @@ impl State {
                     Zone::Tenant
                 }
                 // The servers maintain host checks, the removed member, their own service and the nodes of clients' hosts.
-                _ if row["CheckID"] == "serfHealth" || node == format!("node-{INITIAL_NODES}") => {
-                    Zone::Volatile
-                }
+                _ if row["CheckID"] == "serfHealth" || node == format!("node-{INITIAL_NODES}") => Zone::Volatile,
                 _ if row["ServiceID"] == "consul" && node.starts_with("node-") => Zone::Volatile,
                 _ if kind == "catalog/nodes" && node.starts_with("ip-") => Zone::Volatile,
                 Some(zone) => zone,
             };
-            self.add(
-                (Realm::Catalog, kind),
-                zone,
-                &fields(ids),
-                &[as_number(&row["ModifyIndex"])],
-                row.to_string(),
-            );
+            self.add((Realm::Catalog, kind), zone, &fields(ids), &[as_number(&row["ModifyIndex"])], row.to_string());
         }
     }
 
@@ -221,9 +205,7 @@ impl State {
     pub fn contains(&self, realm: Realm, name: &str) -> bool {
         let is_named =
             |object: &Object| object.names.first().is_some_and(|first| first.trim_start_matches('/') == name);
-        self.objects
-            .values()
-            .any(|object| object.realm == realm && object.zone != Zone::Tenant && is_named(object))
+        self.objects.values().any(|object| object.realm == realm && object.zone != Zone::Tenant && is_named(object))
     }
 
     /// Returns the id of an object that holds this value, if any.
@@ -244,16 +226,11 @@ impl State {
             if !candidates.is_empty() {
                 let object = rng.pick(&candidates);
                 names.extend(object.names.iter().cloned());
-                dict.numbers
-                    .extend(object.numbers.iter().filter(|number| ![0, HIDDEN_LEASE].contains(*number)));
+                dict.numbers.extend(object.numbers.iter().filter(|number| ![0, HIDDEN_LEASE].contains(*number)));
             }
         }
         if rng.chance(0.5) {
-            names.push(format!(
-                "{}{TENANT_ZONE}/{}",
-                if realm == Realm::Tree { "/" } else { "" },
-                rng.below(4)
-            ));
+            names.push(format!("{}{TENANT_ZONE}/{}", if realm == Realm::Tree { "/" } else { "" }, rng.below(4)));
         }
         for name in names.iter().filter(|name| !name.is_empty()) {
             let parents = name.match_indices('/').map(|(end, _)| &name[..end.max(1)]);

@@ -114,10 +114,7 @@ impl fmt::Display for Report {
         let Report { protocol, latencies, errors, last_error } = self;
         let [p50, p99, max] = [50, 99, 100].map(|percent| self.percentile(percent));
         let count = latencies.len();
-        write!(
-            f,
-            "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, {errors} errors"
-        )?;
+        write!(f, "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, {errors} errors")?;
         if *errors > 0 { write!(f, " (the last: {last_error})") } else { Ok(()) }
     }
 }
@@ -153,8 +150,7 @@ struct Client {
 
 impl Client {
     fn new(index: usize, target: Target, shared: Arc<Shared>) -> Client {
-        let report =
-            Report { protocol: target.protocol, latencies: Vec::new(), errors: 0, last_error: String::new() };
+        let report = Report { protocol: target.protocol, latencies: Vec::new(), errors: 0, last_error: String::new() };
         let connections = target.addresses.iter().map(|_| None).collect();
         Client { target, key: format!("good/counter-{index}"), connections, shared, report }
     }
@@ -172,8 +168,7 @@ impl Client {
                 && !counter.accepts(&actual)
             {
                 let (protocol, actual) = (self.target.protocol, actual.escape_ascii());
-                let error =
-                    format!("{protocol:?}: a read of {key} returned \"{actual}\", expected {counter:?}");
+                let error = format!("{protocol:?}: a read of {key} returned \"{actual}\", expected {counter:?}");
                 self.shared.violation.get_or_init(|| error);
                 break;
             }
@@ -184,16 +179,11 @@ impl Client {
     }
 
     /// Sends a request to the member that `sequence` selects round-robin. The recorded latency excludes the login.
-    fn request<T>(
-        &mut self,
-        sequence: u64,
-        send: impl FnOnce(&mut Connection) -> Result<T, Failure>,
-    ) -> Option<T> {
+    fn request<T>(&mut self, sequence: u64, send: impl FnOnce(&mut Connection) -> Result<T, Failure>) -> Option<T> {
         let member = sequence as usize % self.connections.len();
         let address = self.target.addresses[member];
         let mut started = Instant::now();
-        let connection =
-            self.connections[member].take().map_or_else(|| Connection::open(&self.target, address), Ok);
+        let connection = self.connections[member].take().map_or_else(|| Connection::open(&self.target, address), Ok);
         let result = connection.and_then(|mut connection| {
             started = Instant::now();
             let response = send(&mut connection)?;

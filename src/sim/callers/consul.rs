@@ -115,19 +115,15 @@ impl ConsulClient {
             }
             (30..50, _) => {
                 let cas_index = seen_index.unwrap_or(0);
-                let bytes =
-                    operation(json!({ "Verb": "cas", "Key": key, "Value": value, "Index": cas_index }));
+                let bytes = operation(json!({ "Verb": "cas", "Key": key, "Value": value, "Index": cas_index }));
                 (PendingRequest::Write { key, value, cas_index: Some(cas_index), min_index }, bytes)
             }
             (50..60, Some(session)) => {
-                let bytes =
-                    operation(json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }));
+                let bytes = operation(json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }));
                 (PendingRequest::Lock, bytes)
             }
             (60..65, Some(session)) => {
-                let bytes = operation(
-                    json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }),
-                );
+                let bytes = operation(json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }));
                 (PendingRequest::Unlock, bytes)
             }
             (65..71, Some(session)) => {
@@ -141,17 +137,8 @@ impl ConsulClient {
                 (PendingRequest::Renew, encode_request("PUT", &format!("session/renew/{session}"), ""))
             }
             (71, Some(session)) if !self.is_destroyed => {
-                shared
-                    .consul
-                    .catalog_oracle
-                    .sessions
-                    .get_mut(session)
-                    .into_iter()
-                    .for_each(TtlState::on_destroy_sent);
-                (
-                    PendingRequest::DestroySession,
-                    encode_request("PUT", &format!("session/destroy/{session}"), ""),
-                )
+                shared.consul.catalog_oracle.sessions.get_mut(session).into_iter().for_each(TtlState::on_destroy_sent);
+                (PendingRequest::DestroySession, encode_request("PUT", &format!("session/destroy/{session}"), ""))
             }
             (50..72, None) => {
                 let ttl = TTL.0 / 1_000_000_000;
@@ -166,10 +153,9 @@ impl ConsulClient {
                 let path = format!("kv/{key}?wait=1s&index={}", seen_index.unwrap_or(0));
                 (PendingRequest::Read { key, min_index }, encode_request("GET", &path, ""))
             }
-            _ => (
-                PendingRequest::Read { min_index, key: key.clone() },
-                encode_request("GET", &format!("kv/{key}"), ""),
-            ),
+            _ => {
+                (PendingRequest::Read { min_index, key: key.clone() }, encode_request("GET", &format!("kv/{key}"), ""))
+            }
         }
     }
 
@@ -192,8 +178,7 @@ impl ConsulClient {
         match (pending, response.status) {
             (PendingRequest::Write { key, value, cas_index, min_index }, 200) => {
                 let index = number(kv_result, "ModifyIndex");
-                if cas_index.is_some_and(|cas_index| !shared.consul.swapped.insert((key.clone(), cas_index)))
-                {
+                if cas_index.is_some_and(|cas_index| !shared.consul.swapped.insert((key.clone(), cas_index))) {
                     return Err(format!("12: {key} was swapped twice from index {cas_index:?}"));
                 }
                 shared.consul.observe(&key, index, &value, min_index + 1)?;
@@ -201,12 +186,7 @@ impl ConsulClient {
             }
             (PendingRequest::Read { key, min_index }, 200) => {
                 let index = number(&body[0], "ModifyIndex");
-                shared.consul.observe(
-                    &key,
-                    index,
-                    body[0]["Value"].as_str().unwrap_or_default(),
-                    min_index,
-                )?;
+                shared.consul.observe(&key, index, body[0]["Value"].as_str().unwrap_or_default(), min_index)?;
                 self.seen_indexes.insert(key, index);
             }
             (PendingRequest::Read { key, min_index: 1.. }, 404) => {
@@ -216,8 +196,7 @@ impl ConsulClient {
                 return Err("22: a session is served that its client has ended".into());
             }
             (PendingRequest::Lock, 200) => {
-                let (count, session) =
-                    (number(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
+                let (count, session) = (number(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
                 let holder = shared.consul.holders.entry(count).or_insert_with(|| session.clone());
                 if *holder != session {
                     return Err(format!("29: two sessions have the lock with count {count}"));
@@ -229,21 +208,14 @@ impl ConsulClient {
                 self.session = Some(id.into());
             }
             (PendingRequest::Renew, 200) => {
-                let ttl_state =
-                    self.session.as_ref().and_then(|id| shared.consul.catalog_oracle.sessions.get_mut(id));
-                ttl_state
-                    .into_iter()
-                    .for_each(|ttl_state| ttl_state.on_renewal_acked(self.sent_at, now, true));
+                let ttl_state = self.session.as_ref().and_then(|id| shared.consul.catalog_oracle.sessions.get_mut(id));
+                ttl_state.into_iter().for_each(|ttl_state| ttl_state.on_renewal_acked(self.sent_at, now, true));
             }
             // `CatalogOracle` checks whether the session expired too early.
             (PendingRequest::Renew, 404) => (self.session, self.is_destroyed) = (None, false),
             (PendingRequest::DestroySession, 200) => self.is_destroyed = true,
-            (
-                PendingRequest::Write { cas_index: Some(_), .. }
-                | PendingRequest::Lock
-                | PendingRequest::Unlock,
-                409,
-            ) => {}
+            (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock | PendingRequest::Unlock, 409) => {
+            }
             (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 200) => {}
             (_, status) => return Err(format!("12: an answer with status {status}: {}", response.text())),
         }

@@ -136,8 +136,7 @@ impl EtcdClient {
             }
             32..50 => {
                 let mut txn = generator.txn();
-                let steps =
-                    txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise));
+                let steps = txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise));
                 steps.for_each(|step| {
                     if let Step::Range(range) = step {
                         simplify_range(range);
@@ -153,27 +152,13 @@ impl EtcdClient {
                 let mut message = Vec::new();
                 put_number(&mut message, 1, grant.ttl_s);
                 put_number(&mut message, 2, grant.lease);
-                self.send_lease_op(
-                    now,
-                    shared,
-                    out,
-                    "/etcdserverpb.Lease/LeaseGrant",
-                    &message,
-                    Op::Grant(grant),
-                );
+                self.send_lease_op(now, shared, out, "/etcdserverpb.Lease/LeaseGrant", &message, Op::Grant(grant));
             }
             54..56 if !self.leases.is_empty() => {
                 let lease = *self.conn.rng.pick(&self.leases);
                 let mut message = Vec::new();
                 put_number(&mut message, 1, lease);
-                self.send_lease_op(
-                    now,
-                    shared,
-                    out,
-                    "/etcdserverpb.Lease/LeaseRevoke",
-                    &message,
-                    Op::Revoke { lease },
-                );
+                self.send_lease_op(now, shared, out, "/etcdserverpb.Lease/LeaseRevoke", &message, Op::Revoke { lease });
             }
             56..66 if !self.leases.is_empty() => {
                 let lease = *self.conn.rng.pick(&self.leases);
@@ -194,8 +179,7 @@ impl EtcdClient {
                 self.watch(now, watch, out);
             }
             72..74 => {
-                let Some((&id, watch)) = self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling)
-                else {
+                let Some((&id, watch)) = self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling) else {
                     return;
                 };
                 watch.is_cancelling = true;
@@ -253,8 +237,7 @@ impl EtcdClient {
             }
             _ => (op_field::TXN, "/etcdserverpb.KV/Txn"),
         };
-        let payload_hash =
-            encode_command(kind.into(), &message).ok().map(|payload_hash| hash128(&payload_hash));
+        let payload_hash = encode_command(kind.into(), &message).ok().map(|payload_hash| hash128(&payload_hash));
         if !self.grpc.has_window(message.len())
             || payload_hash.is_some_and(|payload_hash| !shared.try_register_write(payload_hash))
         {
@@ -262,8 +245,7 @@ impl EtcdClient {
         }
         self.start_timer(now);
         let stream = self.grpc.call(out, path, &message);
-        self.pending
-            .insert(stream, PendingCall::Write { payload_hash, kind, min_revision: shared.acked_revision });
+        self.pending.insert(stream, PendingCall::Write { payload_hash, kind, min_revision: shared.acked_revision });
     }
 
     fn send_lease_op(
@@ -312,8 +294,7 @@ impl EtcdClient {
         let path = if is_streamed { "/etcdserverpb.KV/RangeStream" } else { "/etcdserverpb.KV/Range" };
         let stream = self.grpc.call(out, path, &message);
         let min_revision = if is_local { self.seen_revision } else { shared.acked_revision };
-        self.pending
-            .insert(stream, PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed });
+        self.pending.insert(stream, PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed });
     }
 
     fn watch(&mut self, now: Nanos, watch: Watch, out: &mut Vec<u8>) {
@@ -338,10 +319,7 @@ impl EtcdClient {
 
     fn observe_revision(&mut self, revision: u64, shared: &mut SharedState) -> Verdict {
         if revision > shared.oracle.model.revision {
-            return Err(format!(
-                "12: revision {revision} is shown, the log has {}",
-                shared.oracle.model.revision
-            ));
+            return Err(format!("12: revision {revision} is shown, the log has {}", shared.oracle.model.revision));
         }
         (self.seen_revision, shared.acked_revision) =
             (self.seen_revision.max(revision), shared.acked_revision.max(revision));
@@ -396,23 +374,17 @@ impl EtcdClient {
     fn on_ended(&mut self, stream: u32, code: u8, text: &str, shared: &mut SharedState) -> Verdict {
         if stream == self.watch_stream || stream == self.keep_alive_stream {
             self.conn.should_close = true;
-            return if code == UNAVAILABLE {
-                Ok(())
-            } else {
-                Err(format!("a stream ends with {code}: {text}"))
-            };
+            return if code == UNAVAILABLE { Ok(()) } else { Err(format!("a stream ends with {code}: {text}")) };
         }
         let pending = self.pending.remove(&stream).ok_or("an unknown stream has ended")?;
         let unexpected = |call: &str| Err(format!("12: {call} ends with {code}: {text}"));
         shared.stats.etcd_replies += 1;
         match (code, pending) {
-            (UNAVAILABLE, _)
-            | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
+            (UNAVAILABLE, _) | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
             (0, PendingCall::Read { range, min_revision, response, .. }) => {
                 let revision = codec::revision(&response);
                 let read_revision = if range.revision == 0 { revision } else { range.revision };
-                let mut expected =
-                    shared.oracle.model.range(&Range { revision: read_revision, ..range.clone() });
+                let mut expected = shared.oracle.model.range(&Range { revision: read_revision, ..range.clone() });
                 if range.flags & flag::KEYS_ONLY != 0 {
                     codec::clear_leases(&mut expected);
                 }
@@ -434,17 +406,12 @@ impl EtcdClient {
             | (RESOURCE_EXHAUSTED, PendingCall::Unlock) => Ok(()),
             (OUT_OF_RANGE, PendingCall::Read { range, min_revision, .. }) => {
                 let is_readable = (shared.oracle.model.compacted..=min_revision).contains(&range.revision);
-                if is_readable || range.revision == 0 {
-                    unexpected("a read of what is there")
-                } else {
-                    Ok(())
-                }
+                if is_readable || range.revision == 0 { unexpected("a read of what is there") } else { Ok(()) }
             }
             (_, PendingCall::Write { payload_hash: None, .. }) => Ok(()),
             (
                 _,
-                PendingCall::Write { payload_hash: Some(payload_hash), .. }
-                | PendingCall::Lease { payload_hash, .. },
+                PendingCall::Write { payload_hash: Some(payload_hash), .. } | PendingCall::Lease { payload_hash, .. },
             ) => match shared.oracle.has_rejected(payload_hash) {
                 true => Ok(()),
                 false => unexpected("a write that the log does not refuse"),
@@ -486,8 +453,7 @@ impl EtcdClient {
         let [created, canceled, compacted] = [3, 4, 5].map(|field| number_in(message, field));
         let oracle = &shared.oracle;
         if created != 0 {
-            let mut watch =
-                self.pending_watches.pop_front().ok_or("30: a watch was created without a request")?;
+            let mut watch = self.pending_watches.pop_front().ok_or("30: a watch was created without a request")?;
             if canceled == 0 {
                 watch.on_created(oracle, revision);
                 self.watches.insert(id, watch);

@@ -85,8 +85,7 @@ impl SwarmConfig {
         self.enabled_faults.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
         self.disk_options.clear_faults();
         (self.net_options.loss_rate, self.net_options.reset_rate) = (0.0, 0.0);
-        (self.has_zk_clients, self.has_etcd_clients, self.has_consul_clients, self.has_dns) =
-            (true, true, true, true);
+        (self.has_zk_clients, self.has_etcd_clients, self.has_consul_clients, self.has_dns) = (true, true, true, true);
     }
 }
 
@@ -198,10 +197,7 @@ impl FirstSeconds {
         let (durable, min_progress) = match self.nodes.remove(&node) {
             Some(previous) if previous.incarnation == incarnation => (previous.durable, previous.durable),
             // A new member first catches up with a leader, and any of the other nodes may be that leader.
-            _ => (
-                Progress::default(),
-                self.nodes.values().map(|other| other.durable).min().unwrap_or_default(),
-            ),
+            _ => (Progress::default(), self.nodes.values().map(|other| other.durable).min().unwrap_or_default()),
         };
         let recent_samples = VecDeque::new();
         self.nodes.insert(
@@ -229,8 +225,7 @@ impl FirstSeconds {
     fn begin_reads(&mut self, world: &mut World, node: NodeId) {
         let NodeRecord { boot, durable, min_progress, .. } = self.nodes[&node];
         for door in Door::ALL {
-            if self.reads.values().all(|read| (read.node, read.boot, read.reader.door) != (node, boot, door))
-            {
+            if self.reads.values().all(|read| (read.node, read.boot, read.reader.door) != (node, boot, door)) {
                 self.dial_count += 1;
                 let (reader, requires_response) = (Reader::new(door, min_progress), durable.must_serve(door));
                 self.reads.insert(

@@ -9,9 +9,7 @@ use quorate_base::{Nanos, Rng};
 use quorate_doors::native::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_realms::core::OpenSession;
 use quorate_realms::kv::model::{ModelRecord, decode::to_model_record};
-use quorate_realms::kv::ops::{
-    self, EventGroup, GuardedPut, HistoryQuery, Node, Op, Query, Record, Txn, Write,
-};
+use quorate_realms::kv::ops::{self, EventGroup, GuardedPut, HistoryQuery, Node, Op, Query, Record, Txn, Write};
 use quorate_realms::reply::{Reply, Status};
 
 use super::consul::ConsulHistory;
@@ -107,16 +105,7 @@ impl SharedState {
     pub fn new(workload: Workload) -> SharedState {
         let (oracle, write_hashes) = (ModelOracle::new(), HashSet::new());
         let (consul, stats) = (ConsulHistory::default(), CallerStats::default());
-        SharedState {
-            workload,
-            oracle,
-            consul,
-            acked_revision: 0,
-            acked_zxid: 0,
-            write_hashes,
-            last_id: 1_000,
-            stats,
-        }
+        SharedState { workload, oracle, consul, acked_revision: 0, acked_zxid: 0, write_hashes, last_id: 1_000, stats }
     }
 
     pub fn next_id(&mut self) -> u64 {
@@ -191,14 +180,9 @@ impl NativeClient {
         let revision = shared.acked_revision.max(1);
         let compacted = shared.oracle.model.compacted.min(revision);
         let leases = &self.leases;
-        let action = NativeGenerator {
-            rng: &mut self.conn.rng,
-            workload: &shared.workload,
-            compacted,
-            revision,
-            leases,
-        }
-        .generate(unique_id);
+        let action =
+            NativeGenerator { rng: &mut self.conn.rng, workload: &shared.workload, compacted, revision, leases }
+                .generate(unique_id);
         match action {
             NativeAction::Write(write) => {
                 let (payload_hash, bytes) = shared.encode_unique(write);
@@ -211,8 +195,7 @@ impl NativeClient {
                 let request_id = match &mut self.session {
                     // The session's window is full until its oldest request completes.
                     Some(session)
-                        if session.last_request + 1
-                            >= oldest.saturating_add(shared.workload.pipeline_depth as u64) =>
+                        if session.last_request + 1 >= oldest.saturating_add(shared.workload.pipeline_depth as u64) =>
                     {
                         return;
                     }
@@ -240,12 +223,7 @@ impl NativeClient {
             }
             NativeAction::Watch(_) | NativeAction::Unwatch => {
                 if let Some(&request_id) = self.watches.keys().next() {
-                    wire::put_frame(
-                        out,
-                        RequestKind::CancelWatch as u8,
-                        request_id,
-                        &request_id.to_le_bytes(),
-                    );
+                    wire::put_frame(out, RequestKind::CancelWatch as u8, request_id, &request_id.to_le_bytes());
                 }
             }
             NativeAction::KeepAlive(lease) => {
@@ -261,26 +239,12 @@ impl NativeClient {
         }
     }
 
-    fn read(
-        &mut self,
-        now: Nanos,
-        shared: &SharedState,
-        out: &mut Vec<u8>,
-        query: Query,
-        is_linearizable: bool,
-    ) {
+    fn read(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, query: Query, is_linearizable: bool) {
         let request_id = self.next_request_id();
         let kind = if is_linearizable { RequestKind::Read } else { RequestKind::ReadLocal };
         let min_revision = if is_linearizable { shared.acked_revision } else { self.seen_revision };
         let bytes = query.encode();
-        self.send(
-            now,
-            out,
-            kind,
-            request_id,
-            &bytes,
-            PendingRequest::Read { query, is_linearizable, min_revision },
-        );
+        self.send(now, out, kind, request_id, &bytes, PendingRequest::Read { query, is_linearizable, min_revision });
     }
 
     fn on_frame(
@@ -310,11 +274,7 @@ impl NativeClient {
                     Some(PendingRequest::Watch(watch)) => Some(watch),
                     _ => None,
                 };
-                let watch = self
-                    .watches
-                    .remove(&request_id)
-                    .or(pending)
-                    .ok_or("26: a watch ends that is not open")?;
+                let watch = self.watches.remove(&request_id).or(pending).ok_or("26: a watch ends that is not open")?;
                 watch.on_end(code, revision, shared)?;
             }
             ResponseKind::LeaseExpired => {
@@ -338,9 +298,7 @@ impl NativeClient {
     fn on_error(&mut self, code: u16, was_pending: bool, request_id: u64) -> Verdict {
         let pending = self.pending.remove(&request_id);
         match (pending, ErrorCode::from_code(code), Status::from_code(code)) {
-            (Some(PendingRequest::Write { .. }), Some(ErrorCode::UnknownOutcome), _)
-                if self.session.is_none() =>
-            {
+            (Some(PendingRequest::Write { .. }), Some(ErrorCode::UnknownOutcome), _) if self.session.is_none() => {
                 Ok(())
             }
             (Some(PendingRequest::Write { payload_hash, write, .. }), Some(ErrorCode::UnknownOutcome), _) => {
@@ -355,18 +313,16 @@ impl NativeClient {
                 Some(ErrorCode::Unconfirmed),
                 _,
             ) => Ok(()),
-            (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ErrorCode::ServerBehind), _) => {
-                Ok(())
-            }
+            (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ErrorCode::ServerBehind), _) => Ok(()),
             (Some(PendingRequest::Write { write, .. }), _, Some(status))
                 if Write::open(&write).is_some_and(|write| write.check() == Err(status)) =>
             {
                 Ok(())
             }
             (None, Some(ErrorCode::BadRequestId), _) => Ok(()), // A watch that ended before it was cancelled.
-            (_, fault, status) => Err(format!(
-                "12: request {request_id} (waited for: {was_pending}) fails with {fault:?}, {status:?}"
-            )),
+            (_, fault, status) => {
+                Err(format!("12: request {request_id} (waited for: {was_pending}) fails with {fault:?}, {status:?}"))
+            }
         }
     }
 
@@ -401,8 +357,7 @@ impl NativeClient {
             PendingRequest::Read { query, is_linearizable, min_revision } => {
                 let (revision, next_key) = shared.oracle.check_read(&query, body)?;
                 if revision < min_revision {
-                    let (number, consistency) =
-                        if is_linearizable { (12, "linearizable") } else { (13, "local") };
+                    let (number, consistency) = if is_linearizable { (12, "linearizable") } else { (13, "local") };
                     return Err(format!(
                         "{number}: a {consistency} read shows revision {revision}, {min_revision} had been shown before it was asked"
                     ));
@@ -620,10 +575,9 @@ impl Watch {
             shared.stats.compacted += 1;
             return match revision.max(self.query.revision) < oracle.model.compacted {
                 true => Ok(()),
-                false => Err(format!(
-                    "26: a watch from {revision} on is refused, {} is compacted",
-                    oracle.model.compacted
-                )),
+                false => {
+                    Err(format!("26: a watch from {revision} on is refused, {} is compacted", oracle.model.compacted))
+                }
             };
         }
         if code != 0 {

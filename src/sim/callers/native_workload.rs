@@ -67,9 +67,9 @@ impl NativeGenerator<'_> {
         let bulk = if self.workload.bulk_max > 0 { 1 } else { 0 };
         match self.rng.below(100) {
             0..30 => NativeAction::Write(Write { ops: vec![self.random_op()] }),
-            30..38 => NativeAction::Write(Write {
-                ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect(),
-            }),
+            30..38 => {
+                NativeAction::Write(Write { ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect() })
+            }
             38..42 if bulk > 0 => NativeAction::Write(self.bulk_put()),
             42..45 if bulk > 0 => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
@@ -78,9 +78,7 @@ impl NativeGenerator<'_> {
             }
             45..48 if self.rng.chance(self.workload.large_value_chance) => {
                 let value = vec![unique_id as u8; self.workload.command_bytes_max];
-                NativeAction::Write(Write {
-                    ops: vec![Op::Put(Put { key: b"large".into(), value, ..Put::default() })],
-                })
+                NativeAction::Write(Write { ops: vec![Op::Put(Put { key: b"large".into(), value, ..Put::default() })] })
             }
             48..52 => {
                 let grant = Grant { lease: unique_id, ttl_s: self.rng.below(5) };
@@ -131,8 +129,7 @@ impl NativeGenerator<'_> {
         let (folder, _) = folder_range(self.rng.below(FOLDER_COUNT));
         let count = self.rng.between(1, self.workload.bulk_max);
         let first = self.rng.below(2_000);
-        let lease =
-            if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
+        let lease = if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
         let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
         let size = self.rng.below(20) as usize;
         let put = |n: u64| {

@@ -86,10 +86,7 @@ impl ModelOracle {
             return Ok(());
         }
         if header.index > self.next_index {
-            return Err(format!(
-                "10: batch {} is applied, but no node has applied {}",
-                header.index, self.next_index
-            ));
+            return Err(format!("10: batch {} is applied, but no node has applied {}", header.index, self.next_index));
         }
         self.next_index = header.index.next();
         if batch.has_flag(flag::EPOCH_START) {
@@ -102,10 +99,7 @@ impl ModelOracle {
                     Some(RealmId::Kv) => self.on_kv(header.ticks, &command)?,
                     Some(RealmId::Tree) => {
                         let (index, wall_ms, ticks) = (header.index, header.wall_ms, header.ticks);
-                        self.on_tree(
-                            &ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() },
-                            &command,
-                        )?;
+                        self.on_tree(&ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() }, &command)?;
                     }
                     _ => {}
                 }
@@ -176,12 +170,7 @@ impl ModelOracle {
                 }
                 self.leases.remove(&lease);
                 self.model.revoke_lease(lease);
-                self.check_expiry(
-                    &format!("lease {lease}"),
-                    granted.max(renewed),
-                    Nanos(ttl * 1_000_000_000),
-                    now,
-                )
+                self.check_expiry(&format!("lease {lease}"), granted.max(renewed), Nanos(ttl * 1_000_000_000), now)
             }
             ops::RENEW => {
                 for renewal in command.payload.as_chunks::<16>().0 {
@@ -214,12 +203,7 @@ impl ModelOracle {
         match expiring.filter(|(id, _)| !self.tree.sessions.contains_key(id)) {
             Some((id, session)) => {
                 let timeout = Nanos::from_millis(session.timeout_ms.into());
-                self.check_expiry(
-                    &format!("ZooKeeper session {id:x}"),
-                    session.handshake_at,
-                    timeout,
-                    ctx.ticks,
-                )
+                self.check_expiry(&format!("ZooKeeper session {id:x}"), session.handshake_at, timeout, ctx.ticks)
             }
             None => Ok(()),
         }
@@ -262,9 +246,7 @@ impl ModelOracle {
             results.push((result, self.model.revision));
         }
         // The leader's compactions and the etcd door's lock writes come from the server, and may be identical.
-        if command.envelope.origin == Origin::default()
-            || command.payload.windows(5).any(|part| part == b"lock/")
-        {
+        if command.envelope.origin == Origin::default() || command.payload.windows(5).any(|part| part == b"lock/") {
             return Ok(());
         }
         let outcomes = self.outcomes.entry(payload_hash).or_default();
@@ -281,8 +263,7 @@ impl ModelOracle {
     }
 
     pub fn has_rejected(&self, payload_hash: u128) -> bool {
-        let is_rejection =
-            |outcome: &ExpectedWrite| matches!(outcome.results[..], [(OpResult::Rejected(_), _)]);
+        let is_rejection = |outcome: &ExpectedWrite| matches!(outcome.results[..], [(OpResult::Rejected(_), _)]);
         self.outcomes.get(&payload_hash).is_some_and(|outcomes| outcomes.iter().any(is_rejection))
     }
 
@@ -290,8 +271,7 @@ impl ModelOracle {
     pub fn check_lock(&self, key: &[u8], revision: u64) -> Verdict {
         let name = &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |index| index + 1)];
         let end = [&name[..name.len() - 1], b"0"].concat();
-        let holder =
-            self.model.records_in(name, &end, revision).into_iter().min_by_key(|rec| rec.create_revision);
+        let holder = self.model.records_in(name, &end, revision).into_iter().min_by_key(|rec| rec.create_revision);
         match holder {
             Some(holder) if holder.key == key || revision < self.model.compacted => Ok(()),
             holder => Err(format!(
@@ -318,13 +298,7 @@ impl ModelOracle {
     }
 
     /// Checks the response to a native write. Returns the revision that it shows, or `None` if the session has ended.
-    pub fn check_write(
-        &self,
-        payload_hash: u128,
-        session: u64,
-        is_retry: bool,
-        body: &[u8],
-    ) -> Verdict<Option<u64>> {
+    pub fn check_write(&self, payload_hash: u128, session: u64, is_retry: bool, body: &[u8]) -> Verdict<Option<u64>> {
         let mut rest = body;
         let mut reply = || Reply::decode(&mut rest);
         let Some([outcome, ..]) = self.outcomes.get(&payload_hash).map(Vec::as_slice) else {
@@ -372,8 +346,7 @@ impl ModelOracle {
         if revision > self.model.revision {
             return Err(format!("12: a read shows revision {revision}, the log has {}", self.model.revision));
         }
-        let mismatch =
-            |detail: String| Err(format!("12: at revision {revision} {detail}: {}", abbreviate(query)));
+        let mismatch = |detail: String| Err(format!("12: at revision {revision} {detail}: {}", abbreviate(query)));
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
                 let (actual, next) = decode::range(&reply)?;
@@ -396,15 +369,10 @@ impl ModelOracle {
                 }
                 Ok((revision, (!next.is_empty()).then(|| next.to_vec())))
             }
-            (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => {
-                Ok((revision, None))
-            }
-            (Query::Range(range), Status::FutureRevision) if range.revision > revision => {
-                Ok((revision, None))
-            }
+            (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => Ok((revision, None)),
+            (Query::Range(range), Status::FutureRevision) if range.revision > revision => Ok((revision, None)),
             (Query::Lease { lease, keys, .. }, Status::Ok) => {
-                let (header, records) =
-                    reply.body.split_first_chunk::<32>().ok_or("a lease without its head")?;
+                let (header, records) = reply.body.split_first_chunk::<32>().ok_or("a lease without its head")?;
                 let next = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
                 let records = decode::parse_records(&records[..records.len() - next])?;
                 let all_records = self.model.records_in(&[0], &[0], revision);
@@ -461,9 +429,7 @@ impl ExpectedWrite {
 }
 
 fn size(result: &OpResult) -> usize {
-    let rec = |rec: &Rc<ModelRecord>| {
-        ops::RECORD_HEADER_BYTES + (rec.key.len() + rec.value.len()).next_multiple_of(8)
-    };
+    let rec = |rec: &Rc<ModelRecord>| ops::RECORD_HEADER_BYTES + (rec.key.len() + rec.value.len()).next_multiple_of(8);
     let header = quorate_realms::reply::HEADER_BYTES;
     header
         + match result {

@@ -119,12 +119,8 @@ impl ZkClient {
                 self.send(now, out, code, &record, pending);
             }
             ZkAction::Read(code, record, watch) => {
-                let pending = PendingRequest::Read {
-                    code,
-                    record: record.clone(),
-                    watch,
-                    min_zxid: self.session.last_zxid,
-                };
+                let pending =
+                    PendingRequest::Read { code, record: record.clone(), watch, min_zxid: self.session.last_zxid };
                 self.send(now, out, code, &record, pending);
             }
             // With other requests pending, it would be unclear which changes precede the watch.
@@ -134,24 +130,16 @@ impl ZkClient {
                 let mut record = Vec::new();
                 record.put_bytes(&path);
                 record.put_i32(is_recursive.into());
-                self.send(
-                    now,
-                    out,
-                    op::ADD_WATCH,
-                    &record,
-                    PendingRequest::PersistentWatch(path, is_recursive),
-                );
+                self.send(now, out, op::ADD_WATCH, &record, PendingRequest::PersistentWatch(path, is_recursive));
             }
             ZkAction::Sync | ZkAction::PersistentWatch(..) => {
                 let mut record = Vec::new();
                 record.put_bytes(b"/a");
-                let pending =
-                    PendingRequest::Read { code: op::SYNC, record: record.clone(), watch: false, min_zxid };
+                let pending = PendingRequest::Read { code: op::SYNC, record: record.clone(), watch: false, min_zxid };
                 self.send(now, out, op::SYNC, &record, pending);
             }
             ZkAction::CloseSession => {
-                let pending =
-                    PendingRequest::Write { kind: kind::CLOSE_SESSION, record: Vec::new(), min_zxid };
+                let pending = PendingRequest::Write { kind: kind::CLOSE_SESSION, record: Vec::new(), min_zxid };
                 self.send(now, out, op::CLOSE_SESSION, &[], pending);
             }
         }
@@ -173,16 +161,14 @@ impl ZkClient {
         &(watch_kind, is_persistent, was_missing): &(WatchKind, bool, bool),
     ) -> impl Iterator<Item = (&WatchKey, &WatchCursor)> {
         let is_match = move |(watch, cursor): &(&WatchKey, &WatchCursor)| {
-            (watch.0, watch.1) == (watch_kind, is_persistent)
-                && (is_persistent || cursor.was_missing == was_missing)
+            (watch.0, watch.1) == (watch_kind, is_persistent) && (is_persistent || cursor.was_missing == was_missing)
         };
         self.watches.iter().filter(is_match)
     }
 
     fn process_frames(&mut self, now: Nanos, shared: &mut SharedState) -> Verdict {
         while !self.conn.should_close
-            && let Some(frame) =
-                self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
+            && let Some(frame) = self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
         {
             match frame {
                 Frame::Connected => self.conn.is_ready = true,
@@ -231,17 +217,9 @@ impl ZkClient {
         Ok(())
     }
 
-    fn on_reply(
-        &mut self,
-        zxid: u64,
-        err: i32,
-        pending: PendingRequest,
-        reply: &[u8],
-        tree: &Model,
-    ) -> Verdict {
-        let next_event_index = |watch_kind, path: &[u8]| {
-            tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid)
-        };
+    fn on_reply(&mut self, zxid: u64, err: i32, pending: PendingRequest, reply: &[u8], tree: &Model) -> Verdict {
+        let next_event_index =
+            |watch_kind, path: &[u8]| tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid);
         match pending {
             PendingRequest::Write { kind, record, min_zxid } => {
                 let matching = tree.outcomes.get(&zxid).filter(|outcome| {
@@ -254,10 +232,7 @@ impl ZkClient {
                     && kind != kind::CLOSE_SESSION
                 {
                     let payload = [self.ids.bytes(), &record].concat();
-                    if tree
-                        .reply_without_change(kind, &payload, zxid)
-                        .is_some_and(|expected| expected == reply)
-                    {
+                    if tree.reply_without_change(kind, &payload, zxid).is_some_and(|expected| expected == reply) {
                         return Ok(());
                     }
                 }
@@ -309,14 +284,10 @@ impl ZkClient {
                 }
             }
             PendingRequest::PersistentWatch(path, is_recursive) => {
-                let kinds = if is_recursive {
-                    &[WatchKind::Recursive][..]
-                } else {
-                    &[WatchKind::Data, WatchKind::Children]
-                };
+                let kinds =
+                    if is_recursive { &[WatchKind::Recursive][..] } else { &[WatchKind::Data, WatchKind::Children] };
                 for &watch_kind in kinds {
-                    let cursor =
-                        WatchCursor { next_event: next_event_index(watch_kind, &path), was_missing: false };
+                    let cursor = WatchCursor { next_event: next_event_index(watch_kind, &path), was_missing: false };
                     self.watches.insert((watch_kind, true, path.clone()), cursor);
                 }
             }
@@ -357,10 +328,8 @@ impl ZkClient {
         self.watches.retain(|(watch_kind, is_persistent, watch_path), cursor| {
             let events = tree.events(*watch_kind, watch_path).get(cursor.next_event..).unwrap_or_default();
             // An event that the client may not read is not delivered, but still consumes a one-time watch.
-            let hidden_count = events
-                .iter()
-                .take_while(|event| event.zxid <= zxid && !event.is_visible_to(ids.ids()))
-                .count();
+            let hidden_count =
+                events.iter().take_while(|event| event.zxid <= zxid && !event.is_visible_to(ids.ids())).count();
             cursor.next_event += hidden_count;
             if hidden_count > 0 && !is_persistent {
                 return false;
@@ -373,11 +342,7 @@ impl ZkClient {
             next.is_none() || *is_persistent
         });
         let path = path.escape_ascii();
-        if expected {
-            Ok(())
-        } else {
-            Err(format!("26: event {event_type} of {path} at zxid {zxid} was not expected"))
-        }
+        if expected { Ok(()) } else { Err(format!("26: event {event_type} of {path} at zxid {zxid} was not expected")) }
     }
 
     /// Invariant 26: a response never shows a change before that change's watch event.
@@ -389,8 +354,7 @@ impl ZkClient {
             let due_events = if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
             let count = due_events.clone().count();
             if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids())) {
-                undelivered =
-                    Some(format!("26: zxid {zxid} is shown, and a watch did not receive {event:?}"));
+                undelivered = Some(format!("26: zxid {zxid} is shown, and a watch did not receive {event:?}"));
             }
             cursor.next_event += count;
             count == 0 || *is_persistent
@@ -404,13 +368,9 @@ impl ZkClient {
         // Events arrive in the order in which the request listed the watches.
         let one_shot = WATCH_LISTS[..3].iter().flat_map(|list| self.watches_in(list));
         let expected = one_shot.map(|(watch, cursor)| {
-            (
-                tree.missed_event(watch.0, cursor.was_missing, &watch.2, last_zxid, zxid, self.ids.ids()),
-                watch.clone(),
-            )
+            (tree.missed_event(watch.0, cursor.was_missing, &watch.2, last_zxid, zxid, self.ids.ids()), watch.clone())
         });
-        let expected: Vec<(u8, WatchKey)> =
-            expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
+        let expected: Vec<(u8, WatchKey)> = expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
         let received = std::mem::take(&mut self.catch_up_events);
         if !expected
             .iter()
@@ -461,16 +421,9 @@ impl ProtocolClient for ZkClient {
             self.send(now, &mut out, op::AUTH, &record, PendingRequest::Other);
         }
         if !self.watches.is_empty() {
-            let lists =
-                WATCH_LISTS.map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
+            let lists = WATCH_LISTS.map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
             let record = self.session.encode_set_watches(&lists);
-            self.send(
-                now,
-                &mut out,
-                op::SET_WATCHES2,
-                &record,
-                PendingRequest::SetWatches(self.session.last_zxid),
-            );
+            self.send(now, &mut out, op::SET_WATCHES2, &record, PendingRequest::SetWatches(self.session.last_zxid));
         }
         out
     }
@@ -513,10 +466,7 @@ impl ProtocolClient for ZkClient {
                 let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
                 let due_events = if *is_persistent { events } else { &events[..events.len().min(1)] };
                 let event = due_events.iter().find(|event| event.is_visible_to(self.ids.ids()))?;
-                Some(format!(
-                    "ZooKeeper client {} watches and did not receive {event:?}",
-                    self.conn.client_id
-                ))
+                Some(format!("ZooKeeper client {} watches and did not receive {event:?}", self.conn.client_id))
             },
         )
     }

@@ -31,8 +31,7 @@ pub enum ZkAction {
 }
 
 /// An ACL that gives all permissions to the creator's identities and read permission to all clients.
-const CREATOR_WRITE_ACL: &[u8] =
-    b"\0\0\0\x02\0\0\0\x1f\0\0\0\x04auth\0\0\0\0\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
+const CREATOR_WRITE_ACL: &[u8] = b"\0\0\0\x02\0\0\0\x1f\0\0\0\x04auth\0\0\0\0\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
 /// An ACL that gives permissions only to the creator's identities.
 const CREATOR_ONLY_ACL: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x04auth\0\0\0\0";
 
@@ -52,11 +51,8 @@ impl ZkGenerator<'_> {
     }
 
     fn random_data(&mut self) -> Vec<u8> {
-        let size = if self.rng.chance(self.large_data.0 * 0.05) {
-            self.large_data.1
-        } else {
-            self.rng.below(200) as usize
-        };
+        let size =
+            if self.rng.chance(self.large_data.0 * 0.05) { self.large_data.1 } else { self.rng.below(200) as usize };
         vec![b'd'; size]
     }
 
@@ -162,26 +158,21 @@ impl ZkGenerator<'_> {
             42..44 => {
                 // Delete the znodes that the client has seen most recently.
                 let targets = self.known_znodes.iter().rev().take(self.bulk_max as usize);
-                multi_action(
-                    &targets.map(|(path, _)| (op::DELETE, versioned_record(path, -1))).collect::<Vec<_>>(),
-                )
+                multi_action(&targets.map(|(path, _)| (op::DELETE, versioned_record(path, -1))).collect::<Vec<_>>())
             }
             44..47 => multi_action(&self.quota_ops()),
             47..50 => {
                 let (path, version) = self.random_znode();
                 let mut record = Vec::new();
                 record.put_bytes(&path);
-                let acl_bytes: &&[u8] =
-                    self.rng.pick(&[acl::OPEN, acl::OPEN, acl::READ_ONLY, CREATOR_ONLY_ACL]);
+                let acl_bytes: &&[u8] = self.rng.pick(&[acl::OPEN, acl::OPEN, acl::READ_ONLY, CREATOR_ONLY_ACL]);
                 record.extend_from_slice(acl_bytes);
                 record.put_i32(version);
                 ZkAction::Write(op::SET_ACL, record)
             }
             50..62 => read(op::EXISTS, &self.random_znode().0, watch),
             62..74 => read(op::GET_DATA, &self.random_znode().0, watch),
-            74..84 => {
-                read(*self.rng.pick(&[op::GET_CHILDREN, op::GET_CHILDREN2]), &self.random_parent(), watch)
-            }
+            74..84 => read(*self.rng.pick(&[op::GET_CHILDREN, op::GET_CHILDREN2]), &self.random_parent(), watch),
             84 => read(op::GET_CHILDREN2, b"/", watch),
             85 => read(op::GET_DATA, b"/zookeeper/config", watch),
             86 => read(

@@ -149,12 +149,8 @@ impl Args {
             },
         );
         print!("{stats}");
-        let missing: Vec<&str> = stats
-            .required_counters(scenario)
-            .iter()
-            .filter(|(_, count)| *count == 0)
-            .map(|(name, _)| *name)
-            .collect();
+        let missing: Vec<&str> =
+            stats.required_counters(scenario).iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name).collect();
         let seconds = started.elapsed().as_secs_f64();
         println!("{seconds:.1} s, {:.1} seeds/s", completed as f64 / seconds);
         if self.seeds >= COVERAGE_SEEDS_MIN && !missing.is_empty() {

@@ -19,8 +19,7 @@ impl VirtualDisk {
             }
         }
         // Operations in flight take effect in any order.
-        let mut pending_ops: Vec<_> =
-            std::mem::take(&mut self.pending_ops).into_values().map(|(_, op)| op).collect();
+        let mut pending_ops: Vec<_> = std::mem::take(&mut self.pending_ops).into_values().map(|(_, op)| op).collect();
         while !pending_ops.is_empty() {
             let op = pending_ops.swap_remove(self.rng.below(pending_ops.len() as u64) as usize);
             match op {
@@ -65,9 +64,7 @@ impl VirtualDisk {
 
     /// Persists the writes of dead processes that are due by `until`.
     pub(super) fn persist_late_writes(&mut self, until: Nanos) {
-        for (_, file, offset, block) in
-            self.late_writes.extract_if(.., |write| write.0 <= until).collect::<Vec<_>>()
-        {
+        for (_, file, offset, block) in self.late_writes.extract_if(.., |write| write.0 <= until).collect::<Vec<_>>() {
             self.persist(file, offset, block.padded(), |_| true);
         }
     }

@@ -41,8 +41,7 @@ impl PageReader for ExtentStore {
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
         let extents = self.extents();
         let entry = extents.range((file, 0)..=(file, offset)).next_back();
-        let bytes =
-            entry.and_then(|((_, start), extent)| extent.get((offset - start) as usize..)?.get(..buf.len()));
+        let bytes = entry.and_then(|((_, start), extent)| extent.get((offset - start) as usize..)?.get(..buf.len()));
         buf.copy_from_slice(bytes.ok_or_else(|| fault("read", file, offset, "never written"))?);
         Ok(())
     }

@@ -51,8 +51,6 @@ impl VirtualDisk {
                 self.holes.insert((file, page));
             }
         }
-        self.extent_store
-            .extents()
-            .retain(|(extent_file, offset), _| *extent_file != file || !range.contains(offset));
+        self.extent_store.extents().retain(|(extent_file, offset), _| *extent_file != file || !range.contains(offset));
     }
 }

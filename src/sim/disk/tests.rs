@@ -65,8 +65,7 @@ fn later_writes_overtake_a_held_write() {
     let mut disk = new_disk(5);
     let until = Nanos::from_millis(900);
     disk.options.delay_writes_until = Some(until);
-    (0..20)
-        .for_each(|token| Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1)));
+    (0..20).for_each(|token| Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1)));
     let delayed_count = disk.outbox.iter().filter(|(completes_at, _)| *completes_at == until).count();
     assert!((1..20).contains(&delayed_count), "some are, some are not: {delayed_count}");
     disk.outbox.clear();

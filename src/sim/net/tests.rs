@@ -93,9 +93,7 @@ fn a_dead_process_refuses_and_a_dead_machine_is_silent() {
         "{events:?}"
     );
     assert!(
-        events
-            .iter()
-            .any(|(_, n)| matches!(n, OwnedNetEvent::DialFailed { token: 6, reason: CloseReason::Refused })),
+        events.iter().any(|(_, n)| matches!(n, OwnedNetEvent::DialFailed { token: 6, reason: CloseReason::Refused })),
         "{events:?}"
     );
     net.stop(NodeId(2), true);

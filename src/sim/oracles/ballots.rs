@@ -28,9 +28,7 @@ impl Oracles {
         let view = self.views.entry(node_id).or_default();
         if replica.promised() < own_disk.durability.promised {
             let (promised, durable_promise) = (replica.promised(), own_disk.durability.promised);
-            return Err(format!(
-                "6: node {node_id} has promised {promised}, its disk has said {durable_promise}"
-            ));
+            return Err(format!("6: node {node_id} has promised {promised}, its disk has said {durable_promise}"));
         }
         let boot = replica.boot().0;
         if view.just_started && boot <= view.boot {
@@ -71,10 +69,7 @@ impl Oracles {
         }
         let last = log.last_index();
         let actual_last_entry = LastEntry { epoch: log.epoch(last).unwrap_or_default(), index: last };
-        if replica.is_campaigning()
-            && log.first_unknown().is_none()
-            && replica.last_entry() != actual_last_entry
-        {
+        if replica.is_campaigning() && log.first_unknown().is_none() && replica.last_entry() != actual_last_entry {
             let claimed = replica.last_entry();
             return Err(format!(
                 "5: node {node_id} asks for votes with {claimed:?}, its log says {actual_last_entry:?}"
@@ -82,9 +77,7 @@ impl Oracles {
         }
         if self.views[&node_id].just_started {
             // Forget candidacies that were not durable before the restart. No other node has seen them.
-            self.ballots
-                .candidacies
-                .retain(|(epoch, id), _| *id != node_id || *epoch <= own_disk.durability.promised);
+            self.ballots.candidacies.retain(|(epoch, id), _| *id != node_id || *epoch <= own_disk.durability.promised);
         }
         if let Some(epoch) = replica.candidate_epoch() {
             self.ballots.candidacies.entry((epoch, node_id)).or_insert(actual_last_entry);
@@ -102,10 +95,7 @@ impl Oracles {
             member.id == node_id && member.role == Role::Learner && member.incarnation == Incarnation::UNKNOWN
         };
         let is_unbound_learner = replica.config().members().iter().any(is_unbound_learner);
-        if !known_members.contains(&replica.member_id())
-            && !unbound_nodes.contains(&node_id)
-            && !is_unbound_learner
-        {
+        if !known_members.contains(&replica.member_id()) && !unbound_nodes.contains(&node_id) && !is_unbound_learner {
             return Err(format!(
                 "6: node {} votes in epoch {epoch}, and no configuration names it: an earlier disk with its id may \
                  have voted, too",
@@ -167,9 +157,7 @@ impl Oracles {
         for (member_id, match_index) in replica.match_indexes() {
             let view = self.views.get_mut(&node_id).expect("checked before");
             let recorded = view.match_indexes.entry(member_id).or_default();
-            if match_index == Index(0)
-                || std::mem::replace(recorded, (epoch, match_index)) == (epoch, match_index)
-            {
+            if match_index == Index(0) || std::mem::replace(recorded, (epoch, match_index)) == (epoch, match_index) {
                 continue;
             }
             let record = &disk(member_id.id).expect("a node has a disk").durability;
@@ -208,13 +196,10 @@ impl Oracles {
         }
         let (claimed, highest_durable) = (replica.last_entry(), view.highest_durable);
         if claimed < highest_durable && !replica.is_replacing_log() {
-            return Err(format!(
-                "19: node {node_id} claims {claimed:?}, its disk has held {highest_durable:?}"
-            ));
+            return Err(format!("19: node {node_id} claims {claimed:?}, its disk has held {highest_durable:?}"));
         }
         if let Some(last_epoch) = log.epoch(replica.durable()) {
-            view.highest_durable =
-                highest_durable.max(LastEntry { epoch: last_epoch, index: replica.durable() });
+            view.highest_durable = highest_durable.max(LastEntry { epoch: last_epoch, index: replica.durable() });
         }
         Ok(())
     }

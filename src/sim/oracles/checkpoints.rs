@@ -34,28 +34,22 @@ impl Oracles {
             return Err(format!("41: node {node_id} applies a command whose leaves it has not requested"));
         }
         if counters.unfit_differences.read() > 0 {
-            return Err(format!(
-                "42: node {node_id} has received a difference that does not yield the giver's state"
-            ));
+            return Err(format!("42: node {node_id} has received a difference that does not yield the giver's state"));
         }
-        let (registers, view) =
-            (core.apply.machine().registers().table(), self.read_views.entry(node_id).or_default());
+        let (registers, view) = (core.apply.machine().registers().table(), self.read_views.entry(node_id).or_default());
         if view.is_none() && registers.evicted_count() > 0 {
             *view = Some((registers.view(), 0));
         }
         let Some(&newest) = replica.snapshots().last() else { return Ok(()) };
-        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint, newest.index)
-            == newest.index
-        {
+        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint, newest.index) == newest.index {
             return Ok(());
         }
         let view = self.read_views.entry(node_id).or_default();
         view.iter_mut().for_each(|(_, age)| *age += 1);
         if let Some((view, _)) = view.take_if(|(_, age)| *age > READ_VIEW_AGE) {
             let mut copy = Table::new();
-            view.ascend(Bound::Unbounded).for_each(|(key, value)| {
-                _ = copy.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value)
-            });
+            view.ascend(Bound::Unbounded)
+                .for_each(|(key, value)| _ = copy.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value));
             if copy.digest() != view.digest() {
                 return Err(format!("43: a picture of node {node_id} has changed since it was taken"));
             }
@@ -63,16 +57,13 @@ impl Oracles {
         // Skip an index that has two files, because one may be a damaged root that the other replaces. Also skip corrupted files,
         // because rolled-back pages can form an intact root that was removed long ago.
         let is_corrupted = |index| {
-            [File::Snapshot(index), File::AltSnapshot(index)]
-                .iter()
-                .any(|file| disk.corrupted_files.contains(file))
+            [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| disk.corrupted_files.contains(file))
         };
-        let root_at = |index| match [File::Snapshot(index), File::AltSnapshot(index)]
-            .map(|file| disk.contents().get(&file))
-        {
-            [Some(image), None] | [None, Some(image)] if !is_corrupted(index) => decode_root(image),
-            _ => None,
-        };
+        let root_at =
+            |index| match [File::Snapshot(index), File::AltSnapshot(index)].map(|file| disk.contents().get(&file)) {
+                [Some(image), None] | [None, Some(image)] if !is_corrupted(index) => decode_root(image),
+                _ => None,
+            };
         for root in replica.snapshots().iter().filter_map(|base| root_at(base.index)) {
             let extents = disk.extent_store.extents();
             let is_lost = |slot, checksum| {
@@ -86,8 +77,7 @@ impl Oracles {
             }
         }
         let Some(root) = root_at(newest.index) else { return Ok(()) };
-        let loaded =
-            checkpoints::load(newest, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
+        let loaded = checkpoints::load(newest, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
         let mut machine = loaded.map_err(|error| format!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest.index, machine.digest())
     }

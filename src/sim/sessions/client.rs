@@ -217,12 +217,7 @@ impl Client {
                 let znode_path = match self.rng.chance(0.3) {
                     true => znode_path,
                     false => {
-                        format!(
-                            "/{}{}-{}",
-                            if ephemeral { 'e' } else { 'p' },
-                            self.index,
-                            self.session.sent_count
-                        )
+                        format!("/{}{}-{}", if ephemeral { 'e' } else { 'p' }, self.index, self.session.sent_count)
                     }
                 };
                 let ephemeral = ephemeral && znode_path.starts_with("/e");
@@ -255,10 +250,8 @@ impl Client {
             self.received_at = now;
         }
         self.session.receive(bytes);
-        while let Some(frame) = self
-            .session
-            .next_frame(now, &is_alive)
-            .map_err(|error| format!("{error} (client {})", self.index))?
+        while let Some(frame) =
+            self.session.next_frame(now, &is_alive).map_err(|error| format!("{error} (client {})", self.index))?
         {
             match frame {
                 Frame::Connected => {}
@@ -282,11 +275,9 @@ impl Client {
     fn abandon_session(&mut self) {
         self.on_disconnect();
         let session = self.session.id;
-        self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(
-            |create| {
-                create.cutoff = Cutoff::SessionEnd(session);
-            },
-        );
+        self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(|create| {
+            create.cutoff = Cutoff::SessionEnd(session);
+        });
         self.session.abandon();
         self.watches.clear();
         self.persistent_watches.clear();
@@ -311,20 +302,16 @@ impl Client {
             Some(watch_zxid) if zxid != -1 && zxid <= watch_zxid => {
                 Err(format!("26: client {index}: an event of {path} at {zxid}, seen at {watch_zxid} already"))
             }
-            None if !is_persistent => {
-                Err(format!("26: client {index}: an event of {path} that it does not watch"))
-            }
+            None if !is_persistent => Err(format!("26: client {index}: an event of {path} that it does not watch")),
             _ => Ok(()),
         }
     }
 
     fn on_response(&mut self, request: Request, zxid: i64, err: i32, mut reader: Reader<'_>) -> Verdict {
         if zxid > 0 {
-            self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(
-                |create| {
-                    create.cutoff = Cutoff::Zxid(zxid);
-                },
-            );
+            self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(|create| {
+                create.cutoff = Cutoff::Zxid(zxid);
+            });
         }
         match request {
             Request::Get(path, watch) if err == code::OK => {
@@ -333,10 +320,7 @@ impl Client {
                 self.on_data(path, watch, &stat)?;
             }
             Request::GetEphemeral(path) if err != code::OK => {
-                return Err(format!(
-                    "23: client {}: its session lives, its {path} answers {err}",
-                    self.index
-                ));
+                return Err(format!("23: client {}: its session lives, its {path} answers {err}", self.index));
             }
             Request::Sync(acked_zxid) if zxid < acked_zxid => {
                 return Err(format!(

@@ -110,16 +110,12 @@ impl SessionClients {
 
     /// Whether the script currently forbids writes.
     fn are_writes_paused(&self) -> bool {
-        matches!(
-            self.script_step,
-            ScriptStep::WritesPaused | ScriptStep::TransferringBack | ScriptStep::Finished
-        )
+        matches!(self.script_step, ScriptStep::WritesPaused | ScriptStep::TransferringBack | ScriptStep::Finished)
     }
 
     /// Describes why the run cannot end yet.
     fn busy_reason(&self) -> Option<String> {
-        let busy =
-            self.clients.iter().find(|actor| actor.client.session.is_open && actor.client.has_pending());
+        let busy = self.clients.iter().find(|actor| actor.client.session.is_open && actor.client.has_pending());
         busy.map(|actor| format!("guest {} waits for an answer", actor.client.index))
     }
 
@@ -137,9 +133,7 @@ impl SessionClients {
                     ));
                 }
             }
-            if let Some(path) =
-                client.expected_ephemerals().find(|path| tree.mzxid(path.as_bytes()).is_none())
-            {
+            if let Some(path) = client.expected_ephemerals().find(|path| tree.mzxid(path.as_bytes()).is_none()) {
                 return Err(format!("23: client {index}'s session lives, and its {path} is gone"));
             }
             for create in &client.unknown_creates {
@@ -202,9 +196,7 @@ impl World {
             DialState::Dialling(_) if now.since(actor.dialled_at) > CONNECT_TIMEOUT => {
                 actor.state = DialState::Disconnected
             }
-            DialState::Connected(_)
-                if now.since(actor.client.received_at) > Nanos(timeout.0 / 3 * 2) && !idle =>
-            {
+            DialState::Connected(_) if now.since(actor.client.received_at) > Nanos(timeout.0 / 3 * 2) && !idle => {
                 self.disconnect_session_client(actor);
             }
             DialState::Connected(_)
@@ -212,19 +204,15 @@ impl World {
             {
                 // The client reconnects at once, reconnects late, or keeps its connection and goes silent.
                 let silence_ms = rng.below(timeout.as_millis() * 2);
-                actor.silent_until =
-                    if rng.chance(0.3) { now.plus(Nanos::from_millis(silence_ms)) } else { now };
+                actor.silent_until = if rng.chance(0.3) { now.plus(Nanos::from_millis(silence_ms)) } else { now };
                 if rng.chance(0.8) {
                     self.disconnect_session_client(actor);
                 }
             }
             DialState::Connected(_) if actor.client.session.is_open => {
                 let was_closing = actor.client.is_closing();
-                let out = if was_closing {
-                    Vec::new()
-                } else {
-                    actor.client.next_requests(now, request_rate, acked_zxid)
-                };
+                let out =
+                    if was_closing { Vec::new() } else { actor.client.next_requests(now, request_rate, acked_zxid) };
                 if actor.client.is_closing() && !was_closing {
                     self.log(|| format!("  guest {index} closes its session"));
                     pool.oracle.on_close_request(actor.client.session.id);
@@ -324,8 +312,7 @@ impl World {
     pub(crate) fn check_sessions(&mut self, node: NodeId, sent_bytes: bool) {
         let Some(pool) = &mut self.session_clients else { return };
         let machine = &self.machines[usize::from(node.0) - 1];
-        let stable_since =
-            (self.phase != Phase::Faults).then(|| self.faults_ended_at.max(self.net.disturbed_at));
+        let stable_since = (self.phase != Phase::Faults).then(|| self.faults_ended_at.max(self.net.disturbed_at));
         let mut result = pool.oracle.check_node(machine, self.now, stable_since, &self.oracles, &self.net);
         if sent_bytes && result.is_ok() {
             result = pool.oracle.check_silent_if_isolated(machine, self.now);
@@ -368,10 +355,7 @@ impl World {
             // Wait long enough that a new leader would expire the sessions if it counted from the last write.
             (ScriptStep::WritesPaused, Some(leader)) if elapsed > Nanos(timeout.0 * 2) => {
                 if self.fault_rng.chance(0.5) {
-                    ScriptStep::CrashLeader(
-                        leader,
-                        now.plus(Nanos(1_000 * self.fault_rng.between(500, 60_000))),
-                    )
+                    ScriptStep::CrashLeader(leader, now.plus(Nanos(1_000 * self.fault_rng.between(500, 60_000))))
                 } else {
                     self.send_admin_request(leader, AdminRequest::TransferLeadership(None));
                     ScriptStep::Transferring(leader)

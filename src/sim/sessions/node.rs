@@ -42,13 +42,7 @@ impl Node {
         let zk = Zk::new(origin, Arc::new(config), Arc::new(ServerStats::new(1)));
         let doors = Doors { zk: Some(zk), ..Doors::default() };
         let mut node = Node {
-            harness: EdgeHarness::new(
-                origin,
-                RequestLimits::default(),
-                ConnectionLimits::default(),
-                doors,
-                256,
-            ),
+            harness: EdgeHarness::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, 256),
             machine: Machine::new(),
             applied: 0,
             partitioned: false,
@@ -147,11 +141,8 @@ impl Node {
         for message in messages {
             match message {
                 EdgeOut::Outcomes(outcomes) if bug == PlantedBug::RepliesFirst => {
-                    let changes_only = Outcomes {
-                        index: outcomes.index,
-                        changes: outcomes.changes.clone(),
-                        ..Outcomes::default()
-                    };
+                    let changes_only =
+                        Outcomes { index: outcomes.index, changes: outcomes.changes.clone(), ..Outcomes::default() };
                     let replies_only = Outcomes { changes: Arc::default(), ..outcomes };
                     self.harness.from_apply.send(EdgeOut::Outcomes(replies_only));
                     self.harness.from_apply.send(EdgeOut::Outcomes(changes_only));
@@ -185,9 +176,8 @@ impl Node {
         machine.install(loader.finish().expect("a whole snapshot")).expect("a state that was one");
         machine.on_become_leader(self.harness.now);
         (self.machine, self.applied) = (machine, log_len);
-        self.pending_proposals.retain(|proposals| {
-            proposals.first_sequence > self.machine.core().applied_sequence(proposals.origin)
-        });
+        self.pending_proposals
+            .retain(|proposals| proposals.first_sequence > self.machine.core().applied_sequence(proposals.origin));
         let applied_sequence = self.machine.core().applied_sequence(self.harness.edge.origin());
         match bug {
             PlantedBug::SnapshotNotSignaled => self.harness.catch_up(&self.machine, applied_sequence),
@@ -203,8 +193,7 @@ impl Node {
         }
         self.harness.serve_local_reads(&self.machine);
         if is_connected {
-            self.waiting_reads
-                .extend(std::mem::take(&mut self.new_reads).into_iter().map(|reads| (log_len, reads)));
+            self.waiting_reads.extend(std::mem::take(&mut self.new_reads).into_iter().map(|reads| (log_len, reads)));
         }
         let applied = self.applied;
         let (ready, pending) =

@@ -115,8 +115,7 @@ impl SessionOracle {
     ) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         entry.last_contact = now;
-        let Some(process) =
-            machines[usize::from(node.0) - 1].process.as_ref().filter(|p| is_current_conn && p.serving)
+        let Some(process) = machines[usize::from(node.0) - 1].process.as_ref().filter(|p| is_current_conn && p.serving)
         else {
             return;
         };
@@ -136,8 +135,7 @@ impl SessionOracle {
 
     /// Whether a node with the newest state has this session.
     pub fn is_alive(&self, id: u64, machines: &[Machine]) -> bool {
-        let trees =
-            machines.iter().filter_map(|machine| Some(machine.process.as_ref()?.core.apply.machine().tree()));
+        let trees = machines.iter().filter_map(|machine| Some(machine.process.as_ref()?.core.apply.machine().tree()));
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
@@ -163,8 +161,7 @@ impl SessionOracle {
             tree.check_invariants().map_err(|error| format!("23: node {}: {error}", machine.id))?;
             let (from, up_to) = (self.index.next(), apply.applied().next());
             (self.zxid, self.index) = (tree.zxid(), apply.applied());
-            let ended_sessions: Vec<u64> =
-                self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
+            let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
             for id in ended_sessions {
                 let entry = self.sessions.remove(&id).expect("just listed");
                 self.end_zxids.insert(id, tree.zxid() as i64);
@@ -217,8 +214,7 @@ impl SessionOracle {
         let was_delivered = |heartbeat: &&Heartbeat| {
             let elapsed = now.since(heartbeat.time);
             epochs.iter().all(|epoch| *epoch == heartbeat.epoch)
-                && (net.disturbances(heartbeat.node), net.disturbances(heartbeat.leader))
-                    == heartbeat.disturbances
+                && (net.disturbances(heartbeat.node), net.disturbances(heartbeat.leader)) == heartbeat.disturbances
                 && elapsed < self.min_timeout
                 && elapsed > self.max_heartbeat_delay.plus(COMMIT_DELAY_MAX)
         };
@@ -235,9 +231,8 @@ impl SessionOracle {
     fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<(), String> {
         let Some(&(leader, since)) = self.leaderships.get(&epoch) else { return Ok(()) };
         let earliest = since.max(stable_since).max(self.log_full_at);
-        let is_overdue = |entry: &SessionRecord| {
-            now > entry.last_contact.max(earliest).plus(self.timeout).plus(EXPIRY_TOLERANCE)
-        };
+        let is_overdue =
+            |entry: &SessionRecord| now > entry.last_contact.max(earliest).plus(self.timeout).plus(EXPIRY_TOLERANCE);
         match self.sessions.iter().find(|(_, entry)| entry.confirmed && is_overdue(entry)) {
             None => Ok(()),
             Some((id, entry)) => Err(format!(
@@ -260,12 +255,9 @@ impl SessionOracle {
             let mut next = 0;
             while let Some(&current) = reachable.get(next) {
                 next += 1;
-                let is_linked =
-                    |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
-                let neighbours: Vec<NodeId> = (1..=members)
-                    .map(NodeId)
-                    .filter(|other| !reachable.contains(other) && is_linked(other))
-                    .collect();
+                let is_linked = |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
+                let neighbours: Vec<NodeId> =
+                    (1..=members).map(NodeId).filter(|other| !reachable.contains(other) && is_linked(other)).collect();
                 reachable.extend(neighbours);
             }
             if reachable.len() * 2 > usize::from(members) {

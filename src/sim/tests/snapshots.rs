@@ -17,8 +17,8 @@ fn with_two_snapshots(voters: u8) -> (World, Index, Index) {
 fn with_two_snapshots_at_level(level: u16, voters: u8) -> (World, Index, Index) {
     (1..50)
         .find_map(|seed| {
-            let mut world = Some(fault_free_world_with(seed, voters))
-                .filter(|world| world.swarm.feature_level >= level)?;
+            let mut world =
+                Some(fault_free_world_with(seed, voters)).filter(|world| world.swarm.feature_level >= level)?;
             let snapshot_indexes = |world: &World| {
                 let process = world.machines[0].process.as_ref()?;
                 let base = process.core.store.log().superblock().hard_state.base.index;
@@ -43,8 +43,7 @@ fn restart_and_await_progress(world: &mut World) {
     world.start_after(NODE_1, Nanos::from_millis(1));
     run_until(world, "it goes on", |world| {
         let process = world.machines[0].process.as_ref();
-        world.clients.acked > target_acks
-            && process.is_some_and(|process| process.core.apply.applied() > commit_before)
+        world.clients.acked > target_acks && process.is_some_and(|process| process.core.apply.applied() > commit_before)
     });
 }
 
@@ -157,9 +156,7 @@ fn change_format(world: &mut World, file: File, version: u16) {
     let crc = checksum::crc32c(&new[..36]);
     new[36..40].copy_from_slice(&crc.to_le_bytes());
     for (offset, (old, new)) in old.iter().zip(&new).enumerate() {
-        (0..8)
-            .filter(|bit| (old ^ new) >> bit & 1 == 1)
-            .for_each(|bit| disk.flip_bit(file, offset as u64, bit));
+        (0..8).filter(|bit| (old ^ new) >> bit & 1 == 1).for_each(|bit| disk.flip_bit(file, offset as u64, bit));
     }
 }
 
@@ -168,19 +165,12 @@ fn change_format(world: &mut World, file: File, version: u16) {
 fn snapshot_of_another_build_is_kept_and_reported() {
     let (mut world, _, _) = with_two_snapshots(1);
     let original = world.machine(NODE_1).disk.contents().clone();
-    let files: Vec<File> = world
-        .machine(NODE_1)
-        .disk
-        .contents()
-        .keys()
-        .copied()
-        .filter(|file| file.snapshot_index().is_some())
-        .collect();
+    let files: Vec<File> =
+        world.machine(NODE_1).disk.contents().keys().copied().filter(|file| file.snapshot_index().is_some()).collect();
     files.iter().for_each(|&file| change_format(&mut world, file, VERSION + 1));
     let before = world.machine(NODE_1).disk.contents().clone();
     let (now, swarm) = (world.now, world.swarm.clone());
-    let error =
-        world.machine(NODE_1).open(now, &swarm, 1, false).expect_err("it cannot read its state").to_string();
+    let error = world.machine(NODE_1).open(now, &swarm, 1, false).expect_err("it cannot read its state").to_string();
     let build = format!("written by quorate {}", env!("CARGO_PKG_VERSION"));
     for expected in [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build] {
         assert!(error.contains(expected), "{error}");

@@ -60,12 +60,8 @@ impl CleanerPass {
 
     #[inline]
     pub fn should_move(&self, location: Location, extent_bytes: u64) -> bool {
-        let in_filter =
-            |extent: &u64| self.filter[*extent as usize % FILTER_BITS / 64] >> (extent % 64) & 1 == 1;
-        location
-            .extents(extent_bytes)
-            .filter(in_filter)
-            .any(|extent| self.victims.binary_search(&extent).is_ok())
+        let in_filter = |extent: &u64| self.filter[*extent as usize % FILTER_BITS / 64] >> (extent % 64) & 1 == 1;
+        location.extents(extent_bytes).filter(in_filter).any(|extent| self.victims.binary_search(&extent).is_ok())
     }
 }
 
@@ -91,8 +87,7 @@ impl ExtentUsage {
     }
 
     pub fn remove(&mut self, location: Location) {
-        self.update(location, |used_bytes, bytes| *used_bytes -= bytes)
-            .expect("a strip is listed while it is in use");
+        self.update(location, |used_bytes, bytes| *used_bytes -= bytes).expect("a strip is listed while it is in use");
     }
 
     #[inline]
@@ -137,8 +132,7 @@ impl CheckpointIndex {
 
     /// The number of damaged extents that the newest checkpoint uses.
     pub fn damaged_count(&self) -> usize {
-        let is_used =
-            |number: &&u64| self.usage.extents.binary_search_by_key(*number, |extent| extent.0).is_ok();
+        let is_used = |number: &&u64| self.usage.extents.binary_search_by_key(*number, |extent| extent.0).is_ok();
         self.damaged_extents.iter().filter(is_used).count()
     }
 
@@ -152,8 +146,7 @@ impl CheckpointIndex {
         if let Some(mut pending_load) = self.pending_load.take() {
             let (runs, index) = &mut *pending_load;
             let has_more = (0..MERGES_PER_STEP).all(|_| {
-                let is_entry =
-                    matches!(runs.advance().expect("the opening has checked them"), MergeStep::Entry);
+                let is_entry = matches!(runs.advance().expect("the opening has checked them"), MergeStep::Entry);
                 is_entry && index.push(runs.entry().0, runs.entry().1).is_ok()
             });
             match has_more {
@@ -181,11 +174,10 @@ impl CheckpointIndex {
     pub(super) fn plan_cleaner_pass(&self, disk_limit: u64, changed_bytes: u64) -> Option<CleanerPass> {
         let size = self.usage.extent_bytes;
         let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
-        let changed_bytes =
-            if self.bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
+        let changed_bytes = if self.bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
         let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
-        let mut surplus = (self.bytes() + changed_bytes)
-            .saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
+        let mut surplus =
+            (self.bytes() + changed_bytes).saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
         let (mut victims, mut bytes) = (Vec::new(), 0);
         if surplus >= size {
             // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.
@@ -193,9 +185,7 @@ impl CheckpointIndex {
                 self.manifest.index_chunks().flat_map(|location| location.extents(size)).collect();
             let mut extents = self.usage.extents.clone();
             extents.sort_unstable_by_key(|&(number, used_bytes)| (used_bytes, number));
-            for (number, used_bytes) in
-                extents.into_iter().filter(|(number, _)| !index_extents.contains(number))
-            {
+            for (number, used_bytes) in extents.into_iter().filter(|(number, _)| !index_extents.contains(number)) {
                 let used_bytes = surviving_bytes(used_bytes);
                 if surplus == 0 || used_bytes > size / 4 * 3 {
                     break;

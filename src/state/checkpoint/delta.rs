@@ -58,8 +58,7 @@ impl<'a> Item<'a> {
     }
 
     fn decode(input: &mut &'a [u8]) -> Option<Item<'a>> {
-        let field =
-            |input: &mut &'a [u8]| varint::decode(input).and_then(|len| varint::take_bytes(input, len));
+        let field = |input: &mut &'a [u8]| varint::decode(input).and_then(|len| varint::take_bytes(input, len));
         let key = |input: &mut &'a [u8]| field(input).filter(|key| key.len() >= 2);
         Some(match varint::take_array(input)? {
             [1] => Item::Header(field(input)?),

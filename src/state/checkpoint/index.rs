@@ -79,13 +79,7 @@ impl RecordEncoder {
     }
 
     /// Resets the encoder to the summaries of this leaf, and sets `key` to the leaf's index key.
-    pub fn summarize_leaf(
-        &mut self,
-        id: PartId,
-        image: &LeafImage,
-        summary_fn: Option<SummaryFn>,
-        key: &mut Vec<u8>,
-    ) {
+    pub fn summarize_leaf(&mut self, id: PartId, image: &LeafImage, summary_fn: Option<SummaryFn>, key: &mut Vec<u8>) {
         self.clear();
         if let Some(summary_fn) = summary_fn {
             for (record_key, value) in image.records() {
@@ -115,8 +109,7 @@ impl RecordEncoder {
 /// Decodes the next record and returns its value. `key` must hold the previous key and is updated in place.
 #[inline(always)]
 pub fn decode_record<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let (shared_len, suffix_len, value_len) =
-        (varint::decode(input)?, varint::decode(input)?, varint::decode(input)?);
+    let (shared_len, suffix_len, value_len) = (varint::decode(input)?, varint::decode(input)?, varint::decode(input)?);
     key.truncate(usize::try_from(shared_len).ok().filter(|shared_len| *shared_len <= key.len())?);
     key.extend_from_slice(varint::take_bytes(input, suffix_len)?);
     varint::take_bytes(input, value_len)

@@ -43,15 +43,12 @@ pub struct HistoryBlock {
 impl HistoryBlock {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id);
-        [self.first_entry, self.entries, self.modified_index]
-            .into_iter()
-            .for_each(|n| varint::encode(n, out));
+        [self.first_entry, self.entries, self.modified_index].into_iter().for_each(|n| varint::encode(n, out));
         self.location.encode(out);
     }
 
     pub fn decode(input: &mut &[u8]) -> Option<HistoryBlock> {
-        let (id, first_entry, entries) =
-            (varint::take_array(input)?, varint::decode(input)?, varint::decode(input)?);
+        let (id, first_entry, entries) = (varint::take_array(input)?, varint::decode(input)?, varint::decode(input)?);
         Some(HistoryBlock {
             id,
             first_entry,
@@ -68,15 +65,11 @@ impl Manifest {
         varint::encode(self.next_extent, &mut out);
         encode_list(&self.parts, &mut out, |part, out| {
             out.extend_from_slice(&part.id);
-            [part.has_summaries.into(), part.count, part.bytes]
-                .into_iter()
-                .for_each(|n| varint::encode(n, out));
+            [part.has_summaries.into(), part.count, part.bytes].into_iter().for_each(|n| varint::encode(n, out));
             out.extend_from_slice(&part.digest.to_le_bytes());
         });
         encode_list(&self.blocks, &mut out, HistoryBlock::encode);
-        encode_list(&self.runs, &mut out, |run, out| {
-            encode_list(run, out, |location, out| location.encode(out))
-        });
+        encode_list(&self.runs, &mut out, |run, out| encode_list(run, out, |location, out| location.encode(out)));
         out
     }
 
@@ -90,13 +83,7 @@ impl Manifest {
         let parts = decode_list(input, |input| {
             let (id, has_summaries) = (varint::take_array(input)?, varint::decode(input)? == 1);
             let (count, bytes) = (varint::decode(input)?, varint::decode(input)?);
-            Some(Part {
-                id,
-                has_summaries,
-                count,
-                bytes,
-                digest: u128::from_le_bytes(varint::take_array(input)?),
-            })
+            Some(Part { id, has_summaries, count, bytes, digest: u128::from_le_bytes(varint::take_array(input)?) })
         })?;
         let blocks = decode_list(input, HistoryBlock::decode)?;
         let runs = decode_list(input, |input| decode_list(input, Location::decode))?;

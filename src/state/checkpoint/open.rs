@@ -13,16 +13,13 @@ use super::manifest::{Manifest, Part};
 use super::runs::{MergeStep, RunMerger};
 use super::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, covering_range};
 use crate::snapshot::{HISTORY_TABLE, LoadedPart};
-use crate::table::{
-    Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PrefetchSet,
-};
+use crate::table::{Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PrefetchSet};
 use crate::{History, Table};
 
 /// The maximum number of index entries that one step merges.
 const MERGES_PER_STEP: usize = 4000;
 
-const UNLISTED_EXTENT: CorruptionError =
-    CorruptionError::Malformed("it refers to a strip that it does not list");
+const UNLISTED_EXTENT: CorruptionError = CorruptionError::Malformed("it refers to a strip that it does not list");
 
 /// How the opener treats the leaves of tables that have summaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,11 +86,7 @@ impl CheckpointOpener {
             usage.add(location).ok_or(UNLISTED_EXTENT)?;
         }
         let builders = TableBuilders {
-            parts: manifest
-                .parts
-                .iter()
-                .map(|part| (*part, InnerNodeBuilder::default(), Builder::new(), 0))
-                .collect(),
+            parts: manifest.parts.iter().map(|part| (*part, InnerNodeBuilder::default(), Builder::new(), 0)).collect(),
             part_index: 0,
             previous_sole_key: Vec::new(),
             key: Vec::new(),
@@ -126,8 +119,8 @@ impl CheckpointOpener {
             self.loaded_blocks += 1;
             let history = self.histories.entry(block.id).or_default();
             let parts = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
-            let loaded = parts
-                .and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
+            let loaded =
+                parts.and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
             loaded.ok_or(CorruptionError::Malformed("a block of its history is malformed"))?;
         }
         Ok(())
@@ -172,18 +165,10 @@ impl CheckpointOpener {
     fn finish_tables(&mut self) -> Result<(), CorruptionError> {
         for (part, inner_builder, summaries, checksum_total) in std::mem::take(&mut self.builders.parts) {
             let digest = if planted::is(Bug::DigestAnew) { 0 } else { part.digest };
-            let mut table = inner_builder.finish(
-                part.id,
-                part.bytes,
-                digest,
-                part.has_summaries.then(|| summaries.finish()),
-            );
-            if part.id[1] != HISTORY_TABLE
-                && (table.len(), checksum_total) != (part.count, part.digest as u64)
-            {
-                return Err(CorruptionError::Malformed(
-                    "its leaves do not match the digests of their tables",
-                ));
+            let mut table =
+                inner_builder.finish(part.id, part.bytes, digest, part.has_summaries.then(|| summaries.finish()));
+            if part.id[1] != HISTORY_TABLE && (table.len(), checksum_total) != (part.count, part.digest as u64) {
+                return Err(CorruptionError::Malformed("its leaves do not match the digests of their tables"));
             }
             table.begin_generation(FIRST_GENERATION + 1, None);
             self.tables.push(table);
@@ -241,8 +226,8 @@ impl ReadTask for CheckpointOpener {
             return Some(block.location.read_request(ReadTag::Block(self.requested_blocks - 1)));
         }
         let required_leaves = &mut self.builders.required_leaves;
-        let group = std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?)
-            .find(|group| !group.is_empty())?;
+        let group =
+            std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?).find(|group| !group.is_empty())?;
         let ((offset, len), extent) = (covering_range(&group), required_leaves.len());
         self.in_flight.insert(extent, group);
         Some(ReadRequest { offset, len, tag: ReadTag::Leaves(extent as u64, 0) })
@@ -250,9 +235,7 @@ impl ReadTask for CheckpointOpener {
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         match read.tag {
-            ReadTag::IndexChunk(run, index) => {
-                self.runs.on_read(run, index, bytes).map(|()| self.missing_chunks -= 1)
-            }
+            ReadTag::IndexChunk(run, index) => self.runs.on_read(run, index, bytes).map(|()| self.missing_chunks -= 1),
             ReadTag::Block(index) => self.on_block_read(index, bytes),
             ReadTag::Leaves(extent, _) => self.on_leaves_read(extent as usize, read.offset, bytes),
         }
@@ -262,8 +245,7 @@ impl ReadTask for CheckpointOpener {
 impl TableBuilders {
     #[inline]
     fn push(&mut self, index_key: &[u8], value: &[u8]) -> Result<(), CorruptionError> {
-        let (&id, key) =
-            index_key.split_first_chunk::<2>().filter(|(_, key)| key.len() <= KEY_MAX).ok_or(MALFORMED)?;
+        let (&id, key) = index_key.split_first_chunk::<2>().filter(|(_, key)| key.len() <= KEY_MAX).ok_or(MALFORMED)?;
         let Entry { leaf_ref, mut summaries, .. } = Entry::decode(value).ok_or(MALFORMED)?;
         while self.parts.get(self.part_index).ok_or(MALFORMED)?.0.id != id {
             self.part_index += 1;

@@ -124,8 +124,7 @@ impl CheckpointIndex {
         parts.tables().iter().find(|table| table.0 == id)?;
         let table = &*parts.table(id);
         let mut build_response = |images: Vec<LeafImage>| {
-            let candidates =
-                images.iter().flat_map(LeafImage::records).filter(|(key, _)| key.compare(from).is_ge());
+            let candidates = images.iter().flat_map(LeafImage::records).filter(|(key, _)| key.compare(from).is_ge());
             let (image, mut bytes) = (loader.decoder.pack(&candidates.take(records).collect())?, Vec::new());
             let skip_checksum = planted::is(Bug::TakeLaterRecords) || planted::is(Bug::CheckFromLeaf);
             (image.encode(&mut bytes) == checksum || skip_checksum).then_some(bytes)
@@ -140,9 +139,7 @@ impl CheckpointIndex {
             });
             let entries = first.into_iter().chain(following).filter(|(key, _)| key.starts_with(&id));
             build_response(
-                entries
-                    .filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref))
-                    .collect(),
+                entries.filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref)).collect(),
             )
         })
     }

@@ -40,11 +40,7 @@ impl Cursor {
             (self.decoded_chunks, self.value) = (self.decoded_chunks + 1, 0..0);
         }
         let Some(Some(chunk)) = self.chunks.front() else {
-            return Ok(if self.decoded_chunks == self.locations.len() {
-                MergeStep::End
-            } else {
-                MergeStep::Wait
-            });
+            return Ok(if self.decoded_chunks == self.locations.len() { MergeStep::End } else { MergeStep::Wait });
         };
         let mut rest = &chunk[self.value.end..];
         let value = decode_record(&mut rest, &mut self.key).ok_or(MALFORMED)?;

@@ -79,9 +79,7 @@ fn eviction_skips_used_and_dirty_leaves_and_preserves_views() {
     let new_model = node.models[0].clone();
     (0..1_000).for_each(|n| node.put(0, key(n), vec![3; 1_000]));
     assert!(node.save(|_| true) && records(&view) == old_model && records(&later_view) == new_model);
-    assert!(
-        std::iter::from_fn(|| frozen.next().map(|(key, value)| (key.to_vec(), value.to_vec()))).eq(new_model)
-    );
+    assert!(std::iter::from_fn(|| frozen.next().map(|(key, value)| (key.to_vec(), value.to_vec()))).eq(new_model));
 }
 
 #[test]
@@ -111,9 +109,7 @@ fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
     peer.put(0, suspects[0].first_key().to_vec(), vec![2; 100]);
     let responses: Vec<_> = suspects
         .iter()
-        .map(|suspect| {
-            peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspect.repair_request()).unwrap()
-        })
+        .map(|suspect| peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspect.repair_request()).unwrap())
         .collect();
     assert!(!loader.repair(&mut node.state, &suspects[0], &responses[1]));
     for (suspect, response) in suspects.iter().zip(responses) {
@@ -125,10 +121,7 @@ fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
     assert!(node.save(|_| true) && node.checkpoint.damaged_count() == 0);
     assert_eq!(records(&node.open(LeafMode::Load).unwrap().0.tables[0]), node.models[0]);
     assert!(peer.save(|_| true));
-    assert_eq!(
-        peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspects[0].repair_request()),
-        None
-    );
+    assert_eq!(peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspects[0].repair_request()), None);
 }
 
 fn corrupt_extent() -> quorate_base::Block {
@@ -175,11 +168,7 @@ fn cleaner_frees_sparse_extents() {
     let mut node = filled_node(4_000, 1_000);
     (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
     (0..12).for_each(|_| assert!(node.save(|_| true)));
-    assert!(
-        node.checkpoint.bytes() < 2_000_000,
-        "{} bytes hold a state of a million",
-        node.checkpoint.bytes()
-    );
+    assert!(node.checkpoint.bytes() < 2_000_000, "{} bytes hold a state of a million", node.checkpoint.bytes());
     assert_eq!(node.open(LeafMode::Load).unwrap().0.tables[0].digest(), node.state.tables[0].digest());
 }
 
@@ -235,10 +224,7 @@ fn damaged_extent_is_detected_and_repaired_from_memory() {
         let Some(&number) = node.root.1.get(index) else { return assert!(index > 10) };
         node.disk.0.insert(number, corrupt_extent());
         assert!(matches!(node.open(LeafMode::Load), Err(CorruptionError::Checksum { .. })), "strip {number}");
-        assert!(
-            matches!(node.open(LeafMode::Verify), Err(CorruptionError::Checksum { .. })),
-            "strip {number}"
-        );
+        assert!(matches!(node.open(LeafMode::Verify), Err(CorruptionError::Checksum { .. })), "strip {number}");
         node.checkpoint.on_damaged_extent(number);
         assert!(
             node.repair().is_empty()
@@ -277,11 +263,7 @@ fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
             remaining.next().is_some()
         });
         assert!(node.save(|_| true));
-        assert_eq!(
-            records(&node.open(LeafMode::Load).unwrap().0.tables[0]),
-            node.models[0],
-            "after {slices} slices"
-        );
+        assert_eq!(records(&node.open(LeafMode::Load).unwrap().0.tables[0]), node.models[0], "after {slices} slices");
         if is_saved {
             break;
         }

@@ -116,9 +116,7 @@ impl CheckpointWriter {
                 checkpoint.saved_generations.remove(&id);
             }
             let saved_generation = checkpoint.saved_generations.get(&id).copied().unwrap_or(0);
-            checkpoint
-                .stale_keys
-                .push((id, table.begin_generation(checkpoint.generation, Some(saved_generation))));
+            checkpoint.stale_keys.push((id, table.begin_generation(checkpoint.generation, Some(saved_generation))));
             let (count, bytes, digest) = (table.len(), table.bytes(), table.digest());
             manifest.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
         }
@@ -172,17 +170,11 @@ impl CheckpointWriter {
                 Phase::Index => self.write_index_chunk(checkpoint),
                 Phase::Done => {
                     self.manifest.next_extent = self.stream.next_extent;
-                    return WriteStep::Done {
-                        manifest: self.manifest.encode(),
-                        extents: self.stream.used_extents(),
-                    };
+                    return WriteStep::Done { manifest: self.manifest.encode(), extents: self.stream.used_extents() };
                 }
             }
         }
-        self.stream
-            .full_extents
-            .pop_front()
-            .map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
+        self.stream.full_extents.pop_front().map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
     }
 
     /// Makes this checkpoint the basis of the next one. Call this only after the checkpoint is durable.
@@ -190,8 +182,7 @@ impl CheckpointWriter {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
         checkpoint.saved_generations = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
         checkpoint.stale_keys.clear();
-        let is_used =
-            |number: &u64| self.stream.usage.extents.binary_search_by_key(number, |extent| extent.0).is_ok();
+        let is_used = |number: &u64| self.stream.usage.extents.binary_search_by_key(number, |extent| extent.0).is_ok();
         checkpoint.damaged_extents.retain(is_used);
         (checkpoint.manifest, checkpoint.usage, checkpoint.cleaner_pass) =
             (self.manifest, self.stream.usage, self.cleaner_pass);
@@ -237,8 +228,7 @@ impl CheckpointWriter {
 
     /// Writes leaves in groups, so that the cache misses of a group overlap.
     fn write_leaves(&mut self, checkpoint: &mut CheckpointIndex) {
-        let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) =
-            Default::default();
+        let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) = Default::default();
         let (mut count, mut bytes) = (0, 0);
         while count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty() {
             let mut group_len = 0;
@@ -269,8 +259,7 @@ impl CheckpointWriter {
     ) {
         self.scratch.clear();
         let checksum = image.encode(&mut self.scratch);
-        let leaf_ref =
-            LeafRef { location: self.stream.append(&self.scratch, checksum), records: image.count() as u32 };
+        let leaf_ref = LeafRef { location: self.stream.append(&self.scratch, checksum), records: image.count() as u32 };
         let summary_fn = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1);
         self.encoder.summarize_leaf(id, image, summary_fn, key);
         value.clear();
@@ -330,12 +319,8 @@ impl CheckpointWriter {
 fn corrupt_entry(old: &Entry<'_>, value: &mut Vec<u8>) {
     let bytes = std::mem::take(value);
     match Entry::decode(&bytes) {
-        Some(new) if planted::is(Bug::KeepOldNotes) => {
-            Entry { summaries: old.summaries, ..new }.encode(value)
-        }
-        Some(new) => {
-            Entry { leaf_ref: LeafRef { records: old.leaf_ref.records, ..new.leaf_ref }, ..new }.encode(value)
-        }
+        Some(new) if planted::is(Bug::KeepOldNotes) => Entry { summaries: old.summaries, ..new }.encode(value),
+        Some(new) => Entry { leaf_ref: LeafRef { records: old.leaf_ref.records, ..new.leaf_ref }, ..new }.encode(value),
         None => {}
     }
 }

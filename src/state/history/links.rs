@@ -121,13 +121,9 @@ impl Links {
             let (chunk, index) = self.position(number);
             prefetch_line((&raw const self.chunks[chunk][index]).cast());
         };
-        let predecessors =
-            numbers.filter_map(|number| self.get(number).prev_number(number)).filter(is_retained);
+        let predecessors = numbers.filter_map(|number| self.get(number).prev_number(number)).filter(is_retained);
         predecessors.clone().for_each(prefetch_link);
-        predecessors
-            .filter_map(|prev| self.get(prev).jump_target(prev))
-            .filter(is_retained)
-            .for_each(prefetch_link);
+        predecessors.filter_map(|prev| self.get(prev).jump_target(prev)).filter(is_retained).for_each(prefetch_link);
     }
 
     pub fn truncate_front(&mut self, below: u64) {

@@ -19,8 +19,7 @@ impl Model {
 
     fn check(&self, history: &History) {
         assert_eq!((history.end(), history.first() <= self.first), (self.entries.len() as u64, true));
-        let actual: Vec<_> =
-            history.iter_from(self.first).map(|e| (e.number, e.previous, e.body.to_vec())).collect();
+        let actual: Vec<_> = history.iter_from(self.first).map(|e| (e.number, e.previous, e.body.to_vec())).collect();
         let expected = (self.first..history.end()).map(|n| {
             let (previous, body) = self.get(n);
             (n, previous, body.to_vec())
@@ -56,13 +55,7 @@ impl Model {
 }
 
 /// Appends entries to random chains. At least half of them go to the first chain, on average.
-fn append_random(
-    history: &mut History,
-    model: &mut Model,
-    heads: &mut [Option<u64>],
-    rng: &mut Rng,
-    count: u64,
-) {
+fn append_random(history: &mut History, model: &mut Model, heads: &mut [Option<u64>], rng: &mut Rng, count: u64) {
     for _ in 0..count {
         let chain = if rng.chance(0.5) { 0 } else { rng.below(heads.len() as u64) as usize };
         let size = if rng.chance(0.001) { 300_000 } else { rng.below(200) };
@@ -70,8 +63,7 @@ fn append_random(
         let previous = heads[chain].filter(|_| rng.chance(0.99));
         heads[chain] = Some(history.end());
         let split = body.len() / 3;
-        let kind =
-            *rng.pick(&[ChangeKind::Created, ChangeKind::Updated, ChangeKind::Updated, ChangeKind::Deleted]);
+        let kind = *rng.pick(&[ChangeKind::Created, ChangeKind::Updated, ChangeKind::Updated, ChangeKind::Deleted]);
         if kind != ChangeKind::Updated {
             model.lifecycle_entries.push(history.end());
         }
@@ -110,19 +102,14 @@ fn history_behaves_like_list() {
             }
             for _ in 0..20 {
                 let target = rng.between(history.first(), history.end());
-                let lifecycle_entries: Vec<u64> =
-                    history.lifecycle_entries(target).map(|entry| entry.number).collect();
+                let lifecycle_entries: Vec<u64> = history.lifecycle_entries(target).map(|entry| entry.number).collect();
                 let expected = model.lifecycle_entries.iter().filter(|number| **number >= target);
                 assert!(
                     lifecycle_entries.is_sorted()
                         && expected.clone().all(|number| lifecycle_entries.binary_search(number).is_ok())
                 );
                 if !history.blocks.iter().any(|block| block.lifecycle_entries.is_none()) {
-                    assert_eq!(
-                        lifecycle_entries.len(),
-                        expected.count(),
-                        "of blocks that were not loaded it is known"
-                    );
+                    assert_eq!(lifecycle_entries.len(), expected.count(), "of blocks that were not loaded it is known");
                 }
                 let end = history.end();
                 let found = history.partition_point(|body| {
@@ -184,10 +171,7 @@ fn load_rejects_invalid_blocks() {
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "a gap");
     assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "again");
     history.load(8, &ends(&[3]), &[1, 5, 5]).unwrap();
-    assert_eq!(
-        (history.len(), history.successor(7), history.entry(8).unwrap().previous),
-        (2, Some(8), Some(7))
-    );
+    assert_eq!((history.len(), history.successor(7), history.entry(8).unwrap().previous), (2, Some(8), Some(7)));
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the one before it is not full");
 }
 
@@ -204,11 +188,7 @@ fn blocks_without_deletes_are_skipped_unread() {
     let is_old = |body: &[u8]| u64::from_le_bytes(*body.first_chunk().unwrap()) < 19_000;
     assert_eq!(history.skip_entries(5, 10, is_old), Some((10, 1_010)));
     assert_eq!(history.skip_entries(first - 3, 10, is_old), Some((3, 303)), "no further than the block");
-    assert_eq!(
-        history.skip_entries(history.blocks[delete_block].first, 10, is_old),
-        None,
-        "one of them must be read"
-    );
+    assert_eq!(history.skip_entries(history.blocks[delete_block].first, 10, is_old), None, "one of them must be read");
     assert_eq!(history.skip_entries(19_990, 10, is_old), None, "its last one may not go yet");
     assert_eq!(history.skip_entries(20_000, 10, is_old), None);
 }

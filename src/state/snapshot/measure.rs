@@ -23,12 +23,7 @@ fn padded_len(body: usize) -> u64 {
 impl SizeCalculator {
     /// `encoder` must not have been advanced.
     pub fn new(encoder: SnapshotEncoder) -> SizeCalculator {
-        SizeCalculator {
-            length: padded_len(encoder.footer.len()),
-            parts: encoder.parts,
-            records: 0,
-            bytes: 0,
-        }
+        SizeCalculator { length: padded_len(encoder.footer.len()), parts: encoder.parts, records: 0, bytes: 0 }
     }
 
     /// Measures up to `max_records` more records. Returns the total length when finished.
@@ -48,9 +43,8 @@ impl SizeCalculator {
                     None => drop(self.parts.pop()),
                 },
                 Some((_, _, Part::History(history))) => {
-                    let blocks = history.map(|block| {
-                        padded_len(BLOCK_HEADER_BYTES + 4 * block.ends.len() + block.bytes.len())
-                    });
+                    let blocks =
+                        history.map(|block| padded_len(BLOCK_HEADER_BYTES + 4 * block.ends.len() + block.bytes.len()));
                     self.length += blocks.sum::<u64>();
                     self.parts.pop();
                     self.finish_chunk();

@@ -68,14 +68,10 @@ fn history_round_trips_with_numbers_and_chains() {
             history.push(previous, ChangeKind::Updated, &[&vec![n as u8; rng.below(60) as usize]]);
         }
         history.truncate_front(start + 20_000);
-        let part = || {
-            vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))]
-        };
+        let part = || vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))];
         let bytes = encode_all(SnapshotEncoder::new(Index(7), part()), 1_000);
         assert_eq!(bytes, encode_all(SnapshotEncoder::new(Index(7), part()), 33));
-        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load_parts(&bytes).unwrap().pop() else {
-            panic!()
-        };
+        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load_parts(&bytes).unwrap().pop() else { panic!() };
         assert!(loaded.first() > start && loaded.first() == history.first() && loaded.end() == history.end());
         assert!(loaded.iter_from(0).eq(history.iter_from(0)));
         for n in history.first()..history.end() {

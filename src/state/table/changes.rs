@@ -130,10 +130,7 @@ impl ChangeTracker {
         let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
         let is_newer = leaf.generation == self.generation && !planted::is(Bug::CollectLaterChange);
         let page = PageView(&leaf.page);
-        leaf.generation > *saved_generation
-            && !is_newer
-            && page.count() > 0
-            && page.key(0).compare(next_key).is_ge()
+        leaf.generation > *saved_generation && !is_newer && page.count() > 0 && page.key(0).compare(next_key).is_ge()
     }
 }
 
@@ -141,9 +138,7 @@ impl Table {
     /// The leaves that have changed since the last checkpoint began. Before the first one, that is the whole table.
     pub fn dirty_stats(&self) -> DirtyStats {
         match self.pool.changes.generation {
-            FIRST_GENERATION => {
-                DirtyStats { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes }
-            }
+            FIRST_GENERATION => DirtyStats { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes },
             _ => self.pool.changes.dirty,
         }
     }
@@ -152,8 +147,7 @@ impl Table {
     /// leaves.
     pub fn roll_back(&mut self, view: &Table) {
         (self.root, self.count) = (view.root.clone(), view.count);
-        (self.bytes, self.digest, self.pool.paging.evicted_count) =
-            (view.bytes, view.digest, view.evicted_count());
+        (self.bytes, self.digest, self.pool.paging.evicted_count) = (view.bytes, view.digest, view.evicted_count());
         let (stale_len, preserved_len) = view.pool.changes.savepoint;
         self.pool.changes.stale_keys.truncate(stale_len);
         self.pool.changes.preserved_pages.truncate(preserved_len);
@@ -166,8 +160,7 @@ impl Table {
     /// Begins generation `next`, and returns the stale keys of the previous one. With `saved_generation`, also begins to collect the leaves
     /// that have changed after that generation.
     pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
-        let collector =
-            saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
+        let collector = saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
         std::mem::replace(&mut self.pool.changes, tracker).stale_keys
     }
@@ -177,20 +170,12 @@ impl Table {
         let changes = &self.pool.changes;
         let Some(collector) = &changes.collector else { return true };
         let (leaves, next) = self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
-        let dirty_leaves = || {
-            leaves
-                .iter()
-                .filter_map(Leaf::resident)
-                .filter(|leaf| leaf.generation > collector.saved_generation)
-        };
+        let dirty_leaves =
+            || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collector.saved_generation);
         dirty_leaves().for_each(|leaf| prefetch_line(leaf.page.as_ptr()));
-        dirty_leaves()
-            .filter(|leaf| changes.is_uncollected(leaf))
-            .for_each(|leaf| visit(LeafImage(leaf.page.clone())));
-        let collector = next.map(|next_key| Collector {
-            saved_generation: collector.saved_generation,
-            next_key: next_key.to_vec(),
-        });
+        dirty_leaves().filter(|leaf| changes.is_uncollected(leaf)).for_each(|leaf| visit(LeafImage(leaf.page.clone())));
+        let collector = next
+            .map(|next_key| Collector { saved_generation: collector.saved_generation, next_key: next_key.to_vec() });
         self.pool.changes.preserved_pages.drain(..).for_each(visit);
         self.pool.changes.collector = collector;
         self.pool.changes.collector.is_none()

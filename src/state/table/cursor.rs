@@ -39,8 +39,7 @@ enum Seek<'k> {
 
 impl<'a> Cursor<'a> {
     fn new(table: &'a Table, seek: Seek<'_>) -> Cursor<'a> {
-        let mut cursor =
-            Cursor { path: [None; DEPTH_MAX], depth: 0, page: PageView(&[]), paging: &table.pool.paging };
+        let mut cursor = Cursor { path: [None; DEPTH_MAX], depth: 0, page: PageView(&[]), paging: &table.pool.paging };
         match &table.root {
             Node::Leaf(leaf) => cursor.page = PageView(cursor.paging.page(leaf)),
             Node::Inner(inner) => cursor.descend(inner, seek),

@@ -55,8 +55,7 @@ impl FrozenTable {
     /// Whether the next record may cost a blocking read.
     pub fn may_block(&self) -> bool {
         let is_page_done = self.page.as_ref().is_none_or(|page| self.index == PageView(page).count());
-        let is_evicted =
-            |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..]);
+        let is_evicted = |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..]);
         is_page_done && self.read_ahead.is_empty() && self.levels.last().is_some_and(is_evicted)
     }
 

@@ -89,14 +89,9 @@ impl LeafDecoder {
     pub fn verify<'a>(&mut self, leaf_ref: LeafRef, bytes: &'a [u8]) -> Result<Records<'a>, CorruptionError> {
         let is_trusted = planted::is(Bug::SkipLeafCheck);
         let is_valid = |(records, checksum): &(Records<'_>, u64)| {
-            (records.len() == leaf_ref.records as usize && *checksum == { leaf_ref.location.checksum })
-                || is_trusted
+            (records.len() == leaf_ref.records as usize && *checksum == { leaf_ref.location.checksum }) || is_trusted
         };
-        Ok(self
-            .parse(bytes)
-            .filter(is_valid)
-            .ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?
-            .0)
+        Ok(self.parse(bytes).filter(is_valid).ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?.0)
     }
 
     /// Packs sorted records into a page. Returns `None` if `records` is empty or does not fit.

@@ -254,9 +254,8 @@ impl Inner {
         separators.rebuild_heads();
         assert!(leaves.is_empty() || inners.is_empty(), "all leaves have the same depth");
         let generations = leaves.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
-        let max_generation = generations
-            .chain(inners.iter().map(|inner| inner.max_generation))
-            .fold(FIRST_GENERATION, u32::max);
+        let max_generation =
+            generations.chain(inners.iter().map(|inner| inner.max_generation)).fold(FIRST_GENERATION, u32::max);
         let children = if inners.is_empty() { Children::Leaves(leaves) } else { Children::Inners(inners) };
         let records = children.records(children.len());
         Inner { separators, children, records, max_generation }
@@ -309,9 +308,7 @@ impl Inner {
 
     /// Appends a leaf. The separator of the first one is ignored. Call `seal` after the last one.
     pub fn push(&mut self, separator: &[u8], leaf: Leaf) {
-        let Children::Leaves(leaves) = &mut self.children else {
-            unreachable!("the node is made for leaves")
-        };
+        let Children::Leaves(leaves) = &mut self.children else { unreachable!("the node is made for leaves") };
         if !leaves.is_empty() {
             self.separators.push(separator);
         }

@@ -59,12 +59,7 @@ impl Clone for ResidentLeaf {
 
 impl Leaf {
     pub fn new(page: Page, generation: u32) -> Leaf {
-        Leaf::Resident(ResidentLeaf {
-            page,
-            generation,
-            first_key_generation: generation,
-            is_used: true.into(),
-        })
+        Leaf::Resident(ResidentLeaf { page, generation, first_key_generation: generation, is_used: true.into() })
     }
 
     pub fn empty() -> Leaf {

@@ -38,9 +38,7 @@ impl LeafPrefetcher<'_> {
     /// Adds the leaf of `key` to `prefetch` if it is evicted. Otherwise marks the leaf as used, which delays its eviction.
     pub fn add_key(&mut self, key: &[u8]) {
         let table = self.table;
-        self.request_leaf(
-            table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1),
-        );
+        self.request_leaf(table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1));
     }
 
     /// Like `key`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
@@ -114,8 +112,7 @@ impl Table {
         let mut visitor = |leaf: &Leaf| {
             visitor(leaf);
             // Do not count the first leaf, because the scan may start after all of its records.
-            *record_count.insert(record_count.map_or(0, |record_count| record_count + leaf.records()))
-                < records
+            *record_count.insert(record_count.map_or(0, |record_count| record_count + leaf.records())) < records
         };
         match &self.root {
             Node::Leaf(leaf) => visitor(leaf),

@@ -152,9 +152,8 @@ impl InnerNodeBuilder {
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaves += 1;
         self.count += leaf.records() as u64;
-        let (_, inner) = self
-            .current_node
-            .get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
+        let (_, inner) =
+            self.current_node.get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
         inner.push(separator, leaf);
         if inner.children.len() == BULK_FANOUT {
             self.seal();

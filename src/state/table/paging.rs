@@ -110,10 +110,7 @@ impl Paging {
         let (mut decoder, mut pages) = (LeafDecoder::default(), Vec::with_capacity(leaves.len()));
         for run in leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location)) {
             let (offset, end) = (run[0].location.offset, run[run.len() - 1].location.end());
-            let bytes = self
-                .reader
-                .as_ref()
-                .map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
+            let bytes = self.reader.as_ref().map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
             for leaf_ref in run {
                 pages.push(decoder.decode(*leaf_ref, leaf_ref.location.slice(offset, &bytes))?.0);
             }
@@ -221,9 +218,7 @@ impl Table {
     ) -> Option<Vec<u8>> {
         let (leaves, next) = self.leaves_from(key);
         let (next, mut victims) = (next.map(<[u8]>::to_vec), Vec::new());
-        for (index, leaf) in
-            leaves.iter().enumerate().filter_map(|(index, leaf)| Some((index, leaf.resident()?)))
-        {
+        for (index, leaf) in leaves.iter().enumerate().filter_map(|(index, leaf)| Some((index, leaf.resident()?))) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
             } else if leaf.generation <= saved_generation || planted::is(Bug::EvictChanged) {
@@ -234,8 +229,7 @@ impl Table {
         if !victims.is_empty() {
             let (leaves, mut evicted, mut shared) = (self.leaves_from_mut(key, FIRST_GENERATION), 0, 0);
             for index in victims {
-                let page =
-                    leaves[index].resident_page().map(|page| PageView(page)).filter(|page| page.count() > 0);
+                let page = leaves[index].resident_page().map(|page| PageView(page)).filter(|page| page.count() > 0);
                 if let Some(leaf_ref) = page.and_then(|page| lookup(page.key(0))) {
                     shared += leaves[index]
                         .resident_page()

@@ -71,14 +71,12 @@ impl Table {
             let is_last = matches!(first.children, Children::Leaves(_));
             let paths = cache.paths.iter_mut().map(|(_, path)| path);
             let children = find_children(nodes, keys);
-            for (((node, position), leaf), path) in nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths)
-            {
+            for (((node, position), leaf), path) in nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths) {
                 path.push(position);
                 match &node.children {
                     Children::Leaves(pages) => {
                         // Prefetch the page's header and slots.
-                        *leaf =
-                            pages[position].resident_page().inspect(|page| prefetch_lines(page.as_ptr(), 4));
+                        *leaf = pages[position].resident_page().inspect(|page| prefetch_lines(page.as_ptr(), 4));
                     }
                     Children::Inners(inners) => {
                         *node = &inners[position];

@@ -83,10 +83,7 @@ fn table_behaves_like_btreemap() {
                         assert_eq!(table.remove(&key), model.remove(&key).is_some());
                     } else {
                         let value = random_value(&mut rng);
-                        assert_eq!(
-                            table.put(TableKey::new(&key).unwrap(), &value),
-                            model.insert(key, value).is_some()
-                        );
+                        assert_eq!(table.put(TableKey::new(&key).unwrap(), &value), model.insert(key, value).is_some());
                     }
                 }
             }
@@ -95,16 +92,15 @@ fn table_behaves_like_btreemap() {
                 let key = random_key(&mut rng, key_space);
                 table.prefetch_paths(&[key.clone(), Vec::new(), vec![0xff; 300]]);
                 assert_eq!(table.get(&key), model.get(&key).map(Vec::as_slice));
-                let expected_rank =
-                    model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
+                let expected_rank = model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
                 assert_eq!(table.rank(&key), expected_rank as u64);
                 let first = table.first_from(&key).map(|(k, v)| (k.to_vec(), v.to_vec()));
                 assert_eq!(first, model.range(key.clone()..).next().map(|(k, v)| (k.clone(), v.clone())));
                 for bound in [Bound::Included(key.as_slice()), Bound::Excluded(key.as_slice())] {
                     let ascending = table.ascend(bound).take(5).map(|(k, _)| k.to_vec());
-                    assert!(ascending.eq(
-                        model.range::<[u8], _>((bound, Bound::Unbounded)).take(5).map(|(k, _)| k.clone())
-                    ));
+                    assert!(
+                        ascending.eq(model.range::<[u8], _>((bound, Bound::Unbounded)).take(5).map(|(k, _)| k.clone()))
+                    );
                     let descending = table.descend(bound).take(5).map(|(k, _)| k.to_vec());
                     let expected = model.range::<[u8], _>((Bound::Unbounded, bound)).rev();
                     assert!(descending.eq(expected.take(5).map(|(k, _)| k.clone())));
@@ -175,8 +171,7 @@ fn put_with_behaves_like_put() {
                 record.extend_from_slice(&payload);
                 record.push(previous.map_or(0, |previous| previous.len() as u8));
             });
-            let new_value =
-                [payload, vec![old_value.as_ref().map_or(0, |previous| previous.len() as u8)]].concat();
+            let new_value = [payload, vec![old_value.as_ref().map_or(0, |previous| previous.len() as u8)]].concat();
             assert_eq!(old_value, model.insert(key.clone(), new_value), "seed {seed} step {step}");
             if rng.chance(0.2) {
                 assert!(table.remove(&key) && model.remove(&key).is_some());

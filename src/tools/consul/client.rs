@@ -108,8 +108,7 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), String> {
         std::fs::rename(temp_path, path)?;
         std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
     };
-    write()
-        .map_err(|error: std::io::Error| format!("cannot write {}: {error}; check data_dir", path.display()))
+    write().map_err(|error: std::io::Error| format!("cannot write {}: {error}; check data_dir", path.display()))
 }
 
 /// Reads the node id from Consul's `node-id` file, or generates and saves a random id.
@@ -129,28 +128,23 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<(), Strin
         signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(|error| error.to_string())?;
     crate::tools::serve::raise_file_limit();
     let data_dir = config.data_dir.display();
-    let directory =
-        std::fs::create_dir_all(&config.data_dir).and_then(|()| std::fs::File::open(&config.data_dir));
+    let directory = std::fs::create_dir_all(&config.data_dir).and_then(|()| std::fs::File::open(&config.data_dir));
     let directory = directory.map_err(|error| format!("cannot open {data_dir}: {error}; check data_dir"))?;
-    directory
-        .try_lock()
-        .map_err(|_| format!("another agent is using {data_dir}; stop it, or change data_dir"))?;
+    directory.try_lock().map_err(|_| format!("another agent is using {data_dir}; stop it, or change data_dir"))?;
     let path = config.data_dir.join(REGISTRY_FILE);
     let registry = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
-        result => result
-            .map_err(|error| error.to_string())
-            .and_then(|bytes| Registry::load(&bytes, config.allows_scripts)),
+        result => {
+            result.map_err(|error| error.to_string()).and_then(|bytes| Registry::load(&bytes, config.allows_scripts))
+        }
     };
-    let mut registry = registry
-        .map_err(|error| format!("{}: {error}; remove the file to start without it", path.display()))?;
+    let mut registry =
+        registry.map_err(|error| format!("{}: {error}; remove the file to start without it", path.display()))?;
     registry.replace_files(std::mem::take(&mut config.definitions));
     let listen_error =
         |address| move |error| format!("cannot listen at {address}: {error}; check client_addr and ports");
-    let http =
-        config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
-    let dns_sockets =
-        config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
+    let http = config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
+    let dns_sockets = config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
     let agent = Arc::new(Agent {
         reload_config,
         id: config.id.clone().map_or_else(|| load_node_id(&config.data_dir), Ok)?,
@@ -185,9 +179,9 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<(), Strin
     tracing::info!("the client agent of node {} is running", agent.config.name);
     for signal in signals.forever() {
         match signal {
-            SIGHUP => agent
-                .reload()
-                .unwrap_or_else(|error| tracing::error!("the configuration stays as it was: {error}")),
+            SIGHUP => {
+                agent.reload().unwrap_or_else(|error| tracing::error!("the configuration stays as it was: {error}"))
+            }
             SIGINT if !agent.config.leaves_on_interrupt => break,
             SIGTERM if !agent.config.leaves_on_terminate => break,
             _ => return agent.leave(),
@@ -202,11 +196,7 @@ impl Agent {
         spawn(move || work(&agent));
     }
 
-    fn accept(
-        self: &Arc<Agent>,
-        listener: &TcpListener,
-        serve: fn(&Agent, &Connection) -> std::io::Result<()>,
-    ) {
+    fn accept(self: &Arc<Agent>, listener: &TcpListener, serve: fn(&Agent, &Connection) -> std::io::Result<()>) {
         let running = Arc::default();
         let connections = Connections::new(CONNECTIONS_MAX, BUFFERED_BYTES_MAX);
         for stream in listener.incoming() {
@@ -249,8 +239,6 @@ impl Agent {
 
     /// Returns the token for the agent's own requests, which is the agent token or else the default token.
     fn internal_token(&self) -> String {
-        Some(self.agent_token.get())
-            .filter(|token| !token.is_empty())
-            .unwrap_or_else(|| self.default_token.get())
+        Some(self.agent_token.get()).filter(|token| !token.is_empty()).unwrap_or_else(|| self.default_token.get())
     }
 }

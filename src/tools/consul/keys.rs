@@ -44,12 +44,7 @@ const fn ignored_switch(path: &'static str, flag: &'static str) -> Key {
     Key { path, flag, is_switch: true, default: "false", effect: Effect::Ignored }
 }
 
-const fn unsupported(
-    path: &'static str,
-    flag: &'static str,
-    default: &'static str,
-    hint: &'static str,
-) -> Key {
+const fn unsupported(path: &'static str, flag: &'static str, default: &'static str, hint: &'static str) -> Key {
     Key { path, flag, is_switch: false, default, effect: Effect::Unsupported(hint) }
 }
 
@@ -133,9 +128,7 @@ pub const KEYS: &[Key] = &[
     setting("tls.https.ca_file", "", |s, v| set_string(v, &mut s.tls.https.ca)),
     setting("tls.https.tls_min_version", "", |s, v| s.tls.https.set_min_version(v)),
     bool_setting("verify_incoming", "", |s, v| s.set_verify_incoming("verify_incoming", v)),
-    bool_setting("tls.defaults.verify_incoming", "", |s, v| {
-        s.set_verify_incoming("tls.defaults.verify_incoming", v)
-    }),
+    bool_setting("tls.defaults.verify_incoming", "", |s, v| s.set_verify_incoming("tls.defaults.verify_incoming", v)),
     bool_setting("verify_incoming_https", "", |s, v| s.tls.https.set_verify_incoming(v)),
     bool_setting("tls.https.verify_incoming", "", |s, v| s.tls.https.set_verify_incoming(v)),
     bool_setting("verify_incoming_rpc", "", |s, v| s.tls.require_server_tls("verify_incoming_rpc", v)),
@@ -175,12 +168,7 @@ pub const KEYS: &[Key] = &[
     unsupported("domain", "domain", "consul", "names end with .consul"),
     unsupported("alt_domain", "alt-domain", "", "names end with .consul"),
     unsupported("acl.tokens", "", "", "only the tokens initial_management, default and agent are used"),
-    unsupported(
-        "encrypt",
-        "encrypt",
-        "",
-        "there is no gossip; servers authenticate each other with -peer-secret",
-    ),
+    unsupported("encrypt", "encrypt", "", "there is no gossip; servers authenticate each other with -peer-secret"),
     unsupported("connect", "", "", "there is no service mesh"),
     unsupported("config_entries", "", "", "there is no service mesh"),
     unsupported("ui_config", "", "", "there is no web interface"),

@@ -30,17 +30,14 @@ pub fn read(args: &[String]) -> Result<RawSettings, EarlyExit> {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
             return Err(invalid(format!("{arg:?} is not a flag; `quorate consul agent -help` lists them")));
         };
-        let (name, value) =
-            name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
+        let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
         if matches!(name, "help" | "h") {
             return Err(EarlyExit::Help);
         }
         let key = keys::find_by_flag(name);
         let is_config_flag = matches!(name, "config-file" | "config-dir" | "config-format");
         if key.is_none() && !is_config_flag {
-            return Err(invalid(format!(
-                "-{name} is not known; `quorate consul agent -help` lists the flags"
-            )));
+            return Err(invalid(format!("-{name} is not known; `quorate consul agent -help` lists the flags")));
         }
         let value = match value {
             Some(value) => value,
@@ -50,9 +47,7 @@ pub fn read(args: &[String]) -> Result<RawSettings, EarlyExit> {
         match key {
             Some(key) => flags.push((key, Value::from(value))),
             None if name == "config-format" => {}
-            None => {
-                config_files(Path::new(&value)).and_then(|paths| raw.read_files(&paths)).map_err(invalid)?
-            }
+            None => config_files(Path::new(&value)).and_then(|paths| raw.read_files(&paths)).map_err(invalid)?,
         }
     }
     raw.values.extend(flags);
@@ -67,8 +62,7 @@ fn config_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     let entries = std::fs::read_dir(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let is_config_file =
         |path: &PathBuf| path.extension().is_some_and(|extension| extension == "hcl" || extension == "json");
-    let mut paths: Vec<PathBuf> =
-        entries.flatten().map(|entry| entry.path()).filter(is_config_file).collect();
+    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config_file).collect();
     paths.sort();
     Ok(paths)
 }
@@ -90,9 +84,7 @@ impl RawSettings {
             match (keys::find_by_path(&path), value) {
                 (_, Value::Object(inner)) if keys::has_nested_keys(&path) => self.add(inner, &path),
                 // A block that occurs several times.
-                (_, Value::Array(blocks))
-                    if keys::has_nested_keys(&path) && blocks.iter().all(Value::is_object) =>
-                {
+                (_, Value::Array(blocks)) if keys::has_nested_keys(&path) && blocks.iter().all(Value::is_object) => {
                     blocks.iter().filter_map(Value::as_object).for_each(|inner| self.add(inner, &path));
                 }
                 (Some(key), value) => self.values.push((key, value.clone())),
@@ -113,9 +105,7 @@ impl RawSettings {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let is_default = text == key.default || text == "-1";
             match key.effect {
-                Effect::Set(setter) => {
-                    setter(settings, &value).map_err(|error| format!("{name}: {error}"))?
-                }
+                Effect::Set(setter) => setter(settings, &value).map_err(|error| format!("{name}: {error}"))?,
                 Effect::Unsupported(hint) if !is_default => {
                     warnings.push(format!("{name} has no effect: {hint}"));
                 }

@@ -38,8 +38,7 @@ pub struct Definition {
 impl Definition {
     pub fn id(&self) -> &str {
         let field = |key: &str| {
-            let (_, value) =
-                self.body.as_object()?.iter().find(|(name, _)| name.eq_ignore_ascii_case(key))?;
+            let (_, value) = self.body.as_object()?.iter().find(|(name, _)| name.eq_ignore_ascii_case(key))?;
             value.as_str().filter(|text| !text.is_empty())
         };
         field("id").or_else(|| field("name")).unwrap_or_default()
@@ -76,17 +75,11 @@ pub fn start(
 /// Replaces the registrations `old` with `new`, and returns the definitions that are now registered. Unchanged definitions are
 /// not sent again, so their checks keep their status.
 fn replace(server: &Server, old: &[Definition], mut new: Vec<Definition>) -> Vec<Definition> {
-    let is_same = |definition: &Definition, other: &Definition| {
-        (definition.path, definition.id()) == (other.path, other.id())
-    };
+    let is_same =
+        |definition: &Definition, other: &Definition| (definition.path, definition.id()) == (other.path, other.id());
     for removed in old.iter().rev().filter(|definition| !new.iter().any(|other| is_same(definition, other))) {
         let id: String = removed.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
-        send(
-            server,
-            &format!("{}/{id}", removed.path.replace("register", "deregister")),
-            removed,
-            "deregistered",
-        );
+        send(server, &format!("{}/{id}", removed.path.replace("register", "deregister")), removed, "deregistered");
     }
     new.retain(|definition| {
         let path = format!("{}?replace-existing-checks=true", definition.path);
@@ -131,11 +124,7 @@ fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {
     }
 }
 
-fn put(
-    server: &Server,
-    path: &str,
-    Definition { token, body, .. }: &Definition,
-) -> io::Result<(u16, String)> {
+fn put(server: &Server, path: &str, Definition { token, body, .. }: &Definition) -> io::Result<(u16, String)> {
     let Server { endpoint, admin_token } = server;
     let mut stream = connect(endpoint)?;
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;

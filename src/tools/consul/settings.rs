@@ -168,8 +168,8 @@ impl Settings {
 
     pub fn set_node_id(&mut self, value: &Value) -> SetResult {
         let id = value.as_str().ok_or("is not a string")?.to_ascii_lowercase();
-        let is_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12])
-            && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
+        let is_uuid =
+            id.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
         self.id = is_uuid.then_some(id);
         if is_uuid || value == "" { Ok(()) } else { Err("is not a UUID".into()) }
     }
@@ -182,8 +182,7 @@ impl Settings {
             return Ok(());
         }
         for (key, value) in value.as_object().ok_or("is not an object")? {
-            self.meta
-                .insert(key.clone(), value.as_str().map_or_else(|| value.to_string(), Into::into).into());
+            self.meta.insert(key.clone(), value.as_str().map_or_else(|| value.to_string(), Into::into).into());
         }
         Ok(())
     }
@@ -215,11 +214,7 @@ impl Settings {
         for body in items {
             let token = body.as_object().ok_or("is not an object")?.get("token").and_then(Value::as_str);
             let path = if is_service { "/v1/agent/service/register" } else { "/v1/agent/check/register" };
-            self.definitions.push(Definition {
-                path,
-                token: token.unwrap_or_default().into(),
-                body: body.clone(),
-            });
+            self.definitions.push(Definition { path, token: token.unwrap_or_default().into(), body: body.clone() });
         }
         Ok(())
     }
@@ -233,8 +228,7 @@ impl Settings {
         let raw = if address.is_empty() { &self.client_addr } else { address };
         let first = raw.split_whitespace().next().unwrap_or_default();
         let ip = first.parse::<IpAddr>();
-        let ip = ip
-            .map_err(|_| format!("client_addr: {raw:?} is not an IP address; templates are not supported"))?;
+        let ip = ip.map_err(|_| format!("client_addr: {raw:?} is not an IP address; templates are not supported"))?;
         Ok(Listen::At(SocketAddr::new(ip, port as u16)))
     }
 
@@ -303,38 +297,32 @@ impl Settings {
             ));
         }
         let socket = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0).map(PathBuf::from);
-        let http = if socket.is_some() {
-            Listen::Off
-        } else {
-            self.listen_address(&self.http_addr, self.http_port)?
-        };
+        let http = if socket.is_some() { Listen::Off } else { self.listen_address(&self.http_addr, self.http_port)? };
         let (dns, mut warnings) = (self.listen_address(&self.dns_addr, self.dns_port)?, Vec::new());
         let mut https = self.listen_address(&self.https_addr, self.https_port)?.address();
         // Only warn, because Consul also starts without a certificate and then fails every handshake.
         if let Some(address) = https.take_if(|_| !has_own_tls && !self.tls.has_certificate()) {
-            warnings.push(format!(
-                "ports.https: nothing listens at {address}, because tls.defaults.cert_file is missing"
-            ));
+            warnings
+                .push(format!("ports.https: nothing listens at {address}, because tls.defaults.cert_file is missing"));
         }
         // A server uses one certificate for all its ports.
         let host_tls = match https {
-            Some(_) if !has_own_tls => {
-                Some(HostTls { clients: Some(self.tls.https_options()?), ..HostTls::default() })
-            }
+            Some(_) if !has_own_tls => Some(HostTls { clients: Some(self.tls.https_options()?), ..HostTls::default() }),
             _ => None,
         };
         if http == Listen::Off && socket.is_none() && !self.definitions.is_empty() {
             return Err(
-                "ports.http: this port is needed to register the services and checks of agent files; enable it".into()
+                "ports.http: this port is needed to register the services and checks of agent files; enable it".into(),
             );
         }
         if !self.join.is_empty() {
-            warnings.push(
-                "retry_join has no effect on a server: there is no gossip; -members names the servers".into(),
-            );
+            warnings
+                .push("retry_join has no effect on a server: there is no gossip; -members names the servers".into());
         }
         if self.allows_local_scripts && !self.allows_scripts {
-            warnings.push("enable_local_script_checks has no effect on a server: enable_script_checks allows all scripts".into());
+            warnings.push(
+                "enable_local_script_checks has no effect on a server: enable_script_checks allows all scripts".into(),
+            );
         }
         args.log = Some(self.log_level());
         args.data = Some(self.data_dir.into());
@@ -382,20 +370,18 @@ impl Settings {
         (config.doors.consul.node_id, config.doors.consul.node_meta) = (self.id, self.meta);
         config.doors.consul.secrets.default.set(&self.default_token);
         config.doors.consul_dns.token = config.doors.consul.secrets.default.clone();
-        let fallback_token =
-            if self.default_token.is_empty() { &self.management_token } else { &self.default_token };
+        let fallback_token = if self.default_token.is_empty() { &self.management_token } else { &self.default_token };
         self.definitions.iter_mut().filter(|definition| definition.token.is_empty()).for_each(|definition| {
             definition.token.clone_from(fallback_token);
         });
         // Services come first, since a check may refer to one.
         self.definitions.sort_by_key(|definition| !definition.path.contains("service"));
         let public_http = http.address().filter(|address| !address.ip().is_loopback() && !self.has_acl);
-        let public_https = https
-            .filter(|address| !address.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
+        let public_https =
+            https.filter(|address| !address.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
         let public_address = public_http.or(public_https);
         warnings.extend(
-            public_address
-                .map(|address| format!("any client that reaches {address} can read and change everything")),
+            public_address.map(|address| format!("any client that reaches {address} can read and change everything")),
         );
         if self.has_acl {
             config.doors.consul.secrets.management = self.management_token;

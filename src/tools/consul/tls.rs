@@ -60,9 +60,7 @@ impl TlsSettings {
     }
 
     pub fn has_certificate(&self) -> bool {
-        [&self.https, &self.defaults]
-            .iter()
-            .any(|section| !section.cert.is_empty() || !section.key.is_empty())
+        [&self.https, &self.defaults].iter().any(|section| !section.cert.is_empty() || !section.key.is_empty())
     }
 
     /// The certificate files for HTTPS.
@@ -71,8 +69,7 @@ impl TlsSettings {
             let path = [field(&self.https), field(&self.defaults)].into_iter().find(|file| !file.is_empty());
             path.map(PathBuf::from).ok_or_else(|| format!("ports.https: tls.defaults.{name} is missing"))
         };
-        let (cert, key) =
-            (file("cert_file", |section| &section.cert)?, file("key_file", |section| &section.key)?);
+        let (cert, key) = (file("cert_file", |section| &section.cert)?, file("key_file", |section| &section.key)?);
         let ca = self.verifies_clients().then(|| file("ca_file", |section| &section.ca)).transpose()?;
         let tls13_only = self.https.tls13_only.or(self.defaults.tls13_only).unwrap_or(false);
         Ok(TlsOptions { cert, key, ca, tls13_only, ..TlsOptions::default() })

@@ -58,8 +58,7 @@ fn handle_connection(
 /// Sends a request to the `quorate dev` of this directory.
 pub fn send_request(dir: &Path, request: &str) -> Result<String, String> {
     let (_dir_handle, path) = socket_path(dir)?;
-    let not_running =
-        |e| format!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display());
+    let not_running = |e| format!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display());
     let mut stream = UnixStream::connect(path).map_err(not_running)?;
     let mut line = String::new();
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(not_running)?;

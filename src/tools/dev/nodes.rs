@@ -68,8 +68,7 @@ impl Cluster {
         // Without configuration files, `bootstrap` runs and deletes any data left by an interrupted attempt. A log file proves
         // that nodes have run here, so their data must not be deleted.
         if existing == 0
-            && let Some(log) =
-                (1..=NODES_MAX).map(|id| dir.join(format!("node-{id}.log"))).find(|log| log.exists())
+            && let Some(log) = (1..=NODES_MAX).map(|id| dir.join(format!("node-{id}.log"))).find(|log| log.exists())
         {
             return Err(format!(
                 "{} is missing, but {} shows that nodes have run here; put it back, or pass another --data",
@@ -100,8 +99,7 @@ impl Cluster {
         let spec = |id: u8| {
             let port = |(door, base): (&'static str, u16)| {
                 let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
-                port.map(|port| (door, port))
-                    .ok_or_else(|| format!("--port-offset {port_offset}: ports end at 65535"))
+                port.map(|port| (door, port)).ok_or_else(|| format!("--port-offset {port_offset}: ports end at 65535"))
             };
             let doors = listeners().filter(|(door, _)| count > 1 || *door != "peer");
             let first_core = usize::from(id - 1) * cores_per_node;
@@ -155,8 +153,7 @@ impl Cluster {
         if !members.is_empty() {
             let random_secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
             let file = private_file::create(&secret);
-            file.and_then(|mut file| writeln!(file, "{random_secret}"))
-                .map_err(|e| path_error(&secret, e))?;
+            file.and_then(|mut file| writeln!(file, "{random_secret}")).map_err(|e| path_error(&secret, e))?;
         }
         for node in self.nodes.iter().rev() {
             let data_dir = dir.join(format!("node-{}", node.id));
@@ -189,12 +186,10 @@ impl Cluster {
     /// members' addresses.
     fn load_ports(&mut self, dir: &Path, offset: Option<u16>) -> Result<(), String> {
         for node in &mut self.nodes {
-            let node_config =
-                serve::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
+            let node_config = serve::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
             // A cluster created by an older release may have fewer doors.
-            let has_listener = |name: &str| {
-                node_config.listen.iter().any(|(listener, _)| runtime::door_name(*listener) == name)
-            };
+            let has_listener =
+                |name: &str| node_config.listen.iter().any(|(listener, _)| runtime::door_name(*listener) == name);
             node.ports.retain(|(door, _)| ["admin", "peer"].contains(door) || has_listener(door));
             for (door, port) in &mut node.ports {
                 let existing = match *door {
@@ -205,8 +200,7 @@ impl Cluster {
                         .find(|(listener, _)| runtime::door_name(*listener) == *door)
                         .map(|(_, address)| *address),
                 };
-                let existing =
-                    existing.ok_or_else(|| format!("{}: no {door} port", node.config.display()))?.port();
+                let existing = existing.ok_or_else(|| format!("{}: no {door} port", node.config.display()))?.port();
                 if offset.is_some() && existing != *port {
                     return Err(format!(
                         "{} holds a cluster whose {door} port is {existing}; leave out --port-offset, or pass another --data",
@@ -224,8 +218,7 @@ impl Cluster {
 pub const SELF_EXE: &str = "/proc/self/exe";
 
 /// An admin token that all nodes accept, so that the dashboard can move between them.
-pub static TOKEN: LazyLock<String> =
-    LazyLock::new(|| token::from_environment().unwrap_or_else(token::generate));
+pub static TOKEN: LazyLock<String> = LazyLock::new(|| token::from_environment().unwrap_or_else(token::generate));
 
 /// The process of a node.
 pub struct Node {
@@ -248,8 +241,7 @@ impl Node {
             command.arg("--cores").arg(cores.to_string());
         }
         // A limit that the user has written into the configuration takes precedence.
-        let configured =
-            serve::load_config(Some(&spec.config), config::Args::default(), config::Args::default())?;
+        let configured = serve::load_config(Some(&spec.config), config::Args::default(), config::Args::default())?;
         command.arg("--disk").arg(configured.disk_limit.unwrap_or(spec.disk).to_string());
         if program == SELF_EXE {
             // Pass these flags only to this binary, because another release may not support them.
@@ -279,8 +271,7 @@ impl Node {
                 Ok(())
             });
         }
-        let child =
-            command.spawn().map_err(|e| format!("node {} does not start from {program}: {e}", spec.id))?;
+        let child = command.spawn().map_err(|e| format!("node {} does not start from {program}: {e}", spec.id))?;
         Ok(Node { spec: spec.clone(), child, has_exited: false })
     }
 

@@ -51,8 +51,7 @@ pub fn check_latency(config: &Config, report: &mut Report) {
         let remedy = "Every write waits that long: use a dedicated disk with power-loss protection.";
         report.warn("disk", message, remedy);
     } else if median < PLAUSIBLE_SYNC_MIN {
-        let remedy =
-            "This is a RAM disk, or a disk that confirms writes too early: a power failure may lose data.";
+        let remedy = "This is a RAM disk, or a disk that confirms writes too early: a power failure may lose data.";
         report.warn("disk", message, remedy);
     } else {
         report.good("disk", message);
@@ -64,8 +63,7 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
     // A server deletes `.new` files at startup, so the file does not leak if this process dies.
     let path = dir.join(format!("doctor-{}.new", std::process::id()));
     let mut options = OpenOptions::new();
-    let options =
-        options.write(true).create_new(true).mode(0o600).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+    let options = options.write(true).create_new(true).mode(0o600).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
     let file = options.open(&path).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     let write = || -> io::Result<Vec<Duration>> {
         file.write_all_at(BlockMut::zeroed(WRITE_COUNT * PAGE).freeze().padded(), 0)?;

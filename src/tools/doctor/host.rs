@@ -22,9 +22,7 @@ pub fn check_clock(report: &mut Report) {
 
 pub fn check_io_uring(config: &Config, report: &mut Report) {
     match runtime::probe_ring() {
-        _ if config.runtime == Some(Runtime::Poll) => {
-            report.good("io_uring", "it is disabled (--runtime poll)")
-        }
+        _ if config.runtime == Some(Runtime::Poll) => report.good("io_uring", "it is disabled (--runtime poll)"),
         Err(error) => {
             let severity = if config.runtime.is_none() { "warning" } else { "bad" };
             report.error("io_uring", severity, &error);
@@ -62,13 +60,9 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
         Some(limit) if limit < locked_bytes => report.bad(
             "locked memory",
             format!("{process} may lock {} KiB, and io_uring needs {kib}", limit / 1024),
-            format!(
-                "Raise the limit by `ulimit -l {kib}` (LimitMEMLOCK= in a systemd unit), or lower --cores."
-            ),
+            format!("Raise the limit by `ulimit -l {kib}` (LimitMEMLOCK= in a systemd unit), or lower --cores."),
         ),
-        Some(_) => {
-            report.good("locked memory", format!("{process} may lock the {kib} KiB that io_uring needs"))
-        }
+        Some(_) => report.good("locked memory", format!("{process} may lock the {kib} KiB that io_uring needs")),
         None => report.note("locked memory", "the limit cannot be read", "Run this as the node's user."),
     }
 }

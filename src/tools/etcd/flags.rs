@@ -163,8 +163,7 @@ pub const FLAGS: &[Flag] = &[
     setting("peer-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.peer_tls.allowed_hosts)),
     bool_setting("peer-auto-tls", |s, v| s.set_bool(v, |s| &mut s.peer_tls.auto_tls)),
     setting("self-signed-cert-validity", |s, v| {
-        s.cert_validity_years =
-            v.parse().ok().filter(|years| *years > 0).ok_or("is not a number of years")?;
+        s.cert_validity_years = v.parse().ok().filter(|years| *years > 0).ok_or("is not a number of years")?;
         Ok(())
     }),
     setting("peer-crl-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.crl)),
@@ -256,11 +255,7 @@ mod tests {
     fn the_documentation_lists_the_mapped_flags() {
         let text = include_str!("../../doors/etcd/README.md");
         for flag in FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Set(_) | Effect::Rejected(_))) {
-            assert!(
-                text.contains(&format!("`{}`", flag.name)),
-                "src/doors/etcd/README.md does not name {}",
-                flag.name
-            );
+            assert!(text.contains(&format!("`{}`", flag.name)), "src/doors/etcd/README.md does not name {}", flag.name);
         }
     }
 }

@@ -56,7 +56,10 @@ pub fn run(command: &str, flags: &[String]) -> Result<(), String> {
     let matches = <Args as clap::CommandFactory>::command().args(ignored).get_matches_from(argv);
     let args: Args = clap::FromArgMatches::from_arg_matches(&matches).map_err(|error| error.to_string())?;
     if command == "grpc-proxy" && args.endpoints.iter().any(|url| url.starts_with("https://")) {
-        return Err("this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients".into());
+        return Err(
+            "this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients"
+                .into(),
+        );
     }
     serve::init_logging(tracing::Level::INFO);
     let address = |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
@@ -65,9 +68,10 @@ pub fn run(command: &str, flags: &[String]) -> Result<(), String> {
     let listener = TcpListener::bind(&args.listen_addr)
         .map_err(|error| format!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr))?;
     let local_addr = listener.local_addr().map_err(|error| error.to_string())?;
-    if members.iter().any(|member| {
-        member.0.to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|other| other == local_addr))
-    }) {
+    if members
+        .iter()
+        .any(|member| member.0.to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|other| other == local_addr)))
+    {
         return Err(format!("--endpoints names {local_addr}, which is this proxy itself"));
     }
     serve::raise_file_limit();
@@ -78,9 +82,8 @@ pub fn run(command: &str, flags: &[String]) -> Result<(), String> {
     let delay = Duration::from_nanos(args.retry_delay.0);
     for (index, client) in listener.incoming().enumerate() {
         let members = members.clone();
-        let serve = |client| {
-            thread_builder().spawn(move || dial(&members, index, delay).map(|member| relay(&client, &member)))
-        };
+        let serve =
+            |client| thread_builder().spawn(move || dial(&members, index, delay).map(|member| relay(&client, &member)));
         if let Err(error) = client.and_then(serve) {
             tracing::warn!("cannot take a connection: {error}");
             std::thread::sleep(Duration::from_millis(100));
@@ -97,8 +100,7 @@ fn thread_builder() -> std::thread::Builder {
 /// is reachable immediately.
 fn dial(members: &Members, index: usize, delay: Duration) -> Option<TcpStream> {
     let now = Instant::now();
-    let is_backing_off =
-        |member: &&(String, Mutex<Instant>)| member.1.lock().is_ok_and(|retry_at| *retry_at > now);
+    let is_backing_off = |member: &&(String, Mutex<Instant>)| member.1.lock().is_ok_and(|retry_at| *retry_at > now);
     let (backing_off, healthy): (Vec<_>, Vec<_>) = members.iter().partition(is_backing_off);
     let rotation = healthy.iter().cycle().skip(index % healthy.len().max(1)).take(healthy.len());
     rotation.chain(&backing_off).find_map(|(address, retry_at)| {

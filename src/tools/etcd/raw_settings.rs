@@ -39,22 +39,17 @@ pub fn read(
     read_file: impl Fn(&str) -> std::io::Result<String>,
 ) -> Result<RawSettings, EarlyExit> {
     let (values, from_flag) = parse_command_line(args)?;
-    let from_variable = || {
-        environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG)).map(|(_, path)| path.clone())
-    };
+    let from_variable =
+        || environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG)).map(|(_, path)| path.clone());
     if let Some(path) = from_flag.or_else(from_variable).filter(|path| !path.is_empty()) {
-        let file_error =
-            |error: String| EarlyExit::Invalid(format!("{path}: {error}; check --{CONFIG_FILE_FLAG}"));
+        let file_error = |error: String| EarlyExit::Invalid(format!("{path}: {error}; check --{CONFIG_FILE_FLAG}"));
         let text = read_file(&path).map_err(|error| file_error(format!("cannot be read: {error}")))?;
         return from_yaml(&text).map_err(file_error);
     }
     let mut raw = RawSettings { values, unknown: Vec::new() };
     let explicit = raw.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
-        match FLAGS
-            .iter()
-            .find(|flag| env_name(flag.name) == *key || env_name(&experimental_name(flag.name)) == *key)
-        {
+        match FLAGS.iter().find(|flag| env_name(flag.name) == *key || env_name(&experimental_name(flag.name)) == *key) {
             Some(flag) if raw.values[..explicit].iter().any(|(explicit, _)| explicit.name == flag.name) => {
                 return Err(EarlyExit::Invalid(format!(
                     "--{} and {key} are both given; unset the variable or leave out the flag",
@@ -62,9 +57,7 @@ pub fn read(
                 )));
             }
             Some(_) if value.is_empty() => {}
-            Some(flag) => {
-                raw.values.push((flag, normalize(flag, value.clone()).map_err(EarlyExit::Invalid)?))
-            }
+            Some(flag) => raw.values.push((flag, normalize(flag, value.clone()).map_err(EarlyExit::Invalid)?)),
             None => raw.unknown.push(key.clone()),
         }
     }
@@ -106,18 +99,12 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>), Early
             "help" | "h" => return Err(EarlyExit::Help),
             "version" => return Err(EarlyExit::Version),
             CONFIG_FILE_FLAG => None,
-            _ => Some(
-                find(name)
-                    .ok_or_else(|| EarlyExit::Usage(format!("flag provided but not defined: -{name}")))?,
-            ),
+            _ => Some(find(name).ok_or_else(|| EarlyExit::Usage(format!("flag provided but not defined: -{name}")))?),
         };
         let value = match inline_value {
             Some(value) => value,
             None if flag.is_some_and(|flag| flag.value_kind == ValueKind::Bool) => "true".to_owned(),
-            None => rest
-                .next()
-                .cloned()
-                .ok_or_else(|| EarlyExit::Usage(format!("flag needs an argument: -{name}")))?,
+            None => rest.next().cloned().ok_or_else(|| EarlyExit::Usage(format!("flag needs an argument: -{name}")))?,
         };
         match flag {
             None => path = Some(value),
@@ -136,16 +123,13 @@ fn normalize(flag: &Flag, value: String) -> Result<String, String> {
         (ValueKind::Text | ValueKind::Duration, _) => Ok(value),
         (ValueKind::Bool, "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok("true".into()),
         (ValueKind::Bool, "0" | "f" | "F" | "false" | "FALSE" | "False") => Ok("false".into()),
-        (ValueKind::Bool, _) => {
-            Err(format!("invalid boolean value {value:?} for -{}: parse error", flag.name))
-        }
+        (ValueKind::Bool, _) => Err(format!("invalid boolean value {value:?} for -{}: parse error", flag.name)),
     }
 }
 
 /// Parses a configuration file. Its keys are the flag names, except in the nested sections for TLS and discovery.
 fn from_yaml(text: &str) -> Result<RawSettings, String> {
-    let documents =
-        YamlLoader::load_from_str(text).map_err(|error| format!("it is not valid YAML: {error}"))?;
+    let documents = YamlLoader::load_from_str(text).map_err(|error| format!("it is not valid YAML: {error}"))?;
     let mut raw = RawSettings::default();
     let keys = match documents.into_iter().next() {
         None | Some(Yaml::Null) => return Ok(raw),
@@ -204,9 +188,7 @@ fn yaml_to_string(value: Yaml) -> Option<String> {
         Yaml::Integer(number) => Some(number.to_string()),
         Yaml::Boolean(is_on) => Some(is_on.to_string()),
         Yaml::Null => Some(String::new()),
-        Yaml::Array(items) => {
-            Some(items.into_iter().map(yaml_to_string).collect::<Option<Vec<_>>>()?.join(","))
-        }
+        Yaml::Array(items) => Some(items.into_iter().map(yaml_to_string).collect::<Option<Vec<_>>>()?.join(",")),
         Yaml::Hash(_) | Yaml::Alias(_) | Yaml::BadValue => None,
     }
 }
@@ -233,14 +215,9 @@ mod tests {
 
     #[test]
     fn go_flag_syntax_is_parsed() {
-        let args =
-            ["-name", "a", "--name=b", "--client-cert-auth", "--data-dir", "-d", "-peer-client-cert-auth=F"];
-        let expected = [
-            ("name", "b"),
-            ("client-cert-auth", "true"),
-            ("data-dir", "-d"),
-            ("peer-client-cert-auth", "false"),
-        ];
+        let args = ["-name", "a", "--name=b", "--client-cert-auth", "--data-dir", "-d", "-peer-client-cert-auth=F"];
+        let expected =
+            [("name", "b"), ("client-cert-auth", "true"), ("data-dir", "-d"), ("peer-client-cert-auth", "false")];
         assert_eq!(parse_args(&args, &[], ""), ok_pairs(&expected));
         assert_eq!(
             parse_args(&["--experimental-initial-corrupt-check=true"], &[], ""),
@@ -297,10 +274,7 @@ mod tests {
             parse_args(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file),
             ok_pairs(&expected)
         );
-        assert_eq!(
-            parse_args(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"),
-            ok_pairs(&[("name", "j")])
-        );
+        assert_eq!(parse_args(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"), ok_pairs(&[("name", "j")]));
         assert!(matches!(parse_args(&["--config-file=f"], &[], "a: [\n"), Err(EarlyExit::Invalid(_))));
     }
 }

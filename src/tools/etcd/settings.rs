@@ -115,11 +115,7 @@ impl Settings {
         Ok(())
     }
 
-    pub fn set_optional(
-        &mut self,
-        value: &str,
-        field: fn(&mut Settings) -> &mut Option<String>,
-    ) -> SetResult {
+    pub fn set_optional(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<String>) -> SetResult {
         *field(self) = Some(value.to_owned());
         Ok(())
     }
@@ -189,12 +185,7 @@ fn urls_or_default(urls: Option<Vec<Url>>, port: u16) -> Vec<Url> {
 impl TlsSettings {
     /// Returns the TLS options for `urls`, or `None` if none of them uses TLS. `prefix` is the flag prefix, either empty or
     /// `peer-`.
-    fn tls_options(
-        &self,
-        urls: &[&Url],
-        prefix: &str,
-        tls13_only: bool,
-    ) -> Result<Option<tls::TlsOptions>, String> {
+    fn tls_options(&self, urls: &[&Url], prefix: &str, tls13_only: bool) -> Result<Option<tls::TlsOptions>, String> {
         let Some(url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
         let missing = |flag: &str| format!("--{prefix}{flag} is missing: {url} uses TLS");
         let cert = self.cert.clone().ok_or_else(|| missing("cert-file"))?;
@@ -204,9 +195,7 @@ impl TlsSettings {
             || !self.allowed_names.is_empty()
             || !self.allowed_hosts.is_empty();
         if self.ca.is_none() && (verifies || !prefix.is_empty()) {
-            return Err(format!(
-                "--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}"
-            ));
+            return Err(format!("--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}"));
         }
         let allowed_names = match (self.allowed_names.is_empty(), self.allowed_hosts.is_empty()) {
             (true, true) => AllowedNames::Any,
@@ -234,10 +223,7 @@ impl TlsSettings {
         if !urls.iter().any(|url| url.is_tls) {
             return Ok(None);
         }
-        if self.requires_cert
-            || self.crl.is_some()
-            || !self.allowed_names.is_empty()
-            || !self.allowed_hosts.is_empty()
+        if self.requires_cert || self.crl.is_some() || !self.allowed_names.is_empty() || !self.allowed_hosts.is_empty()
         {
             return Err(format!(
                 "--{prefix}auto-tls does not request certificates, but other flags restrict access by certificate; give \
@@ -254,23 +240,16 @@ impl Settings {
     /// from `--quorate-config`.
     pub fn into_plan(self, extra_args: config::Args, cores: usize) -> Result<StartupPlan, String> {
         if self.listen_clients.is_some() && self.advertise_clients.is_none() {
-            return Err(
-                "--advertise-client-urls is required when --listen-client-urls is set explicitly".into()
-            );
+            return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
         }
-        let storage_policy =
-            StoragePolicy { quota: self.quota, retention: self.retention_policy()?, member: 0 };
+        let storage_policy = StoragePolicy { quota: self.quota, retention: self.retention_policy()?, member: 0 };
         let mut warnings = Vec::new();
         let advertised = urls_or_default(self.advertise_peers, 2380);
         let own_url = advertised.first().ok_or("--initial-advertise-peer-urls is empty")?.clone();
         let initial_cluster = self.initial_cluster.unwrap_or_else(|| format!("{}={own_url}", self.name));
-        let founders =
-            urls::parse_members(&initial_cluster).map_err(|error| format!("--initial-cluster: {error}"))?;
+        let founders = urls::parse_members(&initial_cluster).map_err(|error| format!("--initial-cluster: {error}"))?;
         let own_index = founders.iter().position(|(name, _)| *name == self.name).ok_or_else(|| {
-            format!(
-                "couldn't find local name {:?} in the initial cluster configuration: {initial_cluster}",
-                self.name
-            )
+            format!("couldn't find local name {:?} in the initial cluster configuration: {initial_cluster}", self.name)
         })?;
         if !founders[own_index].1.contains(&own_url) {
             return Err(format!(
@@ -279,10 +258,7 @@ impl Settings {
             ));
         }
         if founders.len() > MEMBERS_MAX {
-            return Err(format!(
-                "--initial-cluster names {} members, and there can be {MEMBERS_MAX}",
-                founders.len()
-            ));
+            return Err(format!("--initial-cluster names {} members, and there can be {MEMBERS_MAX}", founders.len()));
         }
 
         let listen_peer_urls = urls_or_default(self.listen_peers, 2380);
@@ -301,14 +277,10 @@ impl Settings {
                 }
             }
         }
-        if let Some(url) = listen_peer_urls
-            .iter()
-            .chain(founders.iter().flat_map(|founder| &founder.1))
-            .find(|url| url.is_unix)
+        if let Some(url) =
+            listen_peer_urls.iter().chain(founders.iter().flat_map(|founder| &founder.1)).find(|url| url.is_unix)
         {
-            return Err(format!(
-                "{url}: members cannot use Unix sockets among each other; use http or https"
-            ));
+            return Err(format!("{url}: members cannot use Unix sockets among each other; use http or https"));
         }
         for url in &listen_peer_urls {
             listen.push((Listener::PEERS, url.bind_address()?));
@@ -321,25 +293,23 @@ impl Settings {
         }
         let data_dir = self.data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
         let mut certs_to_generate = Vec::new();
-        let mut paths =
-            |tls_settings: &TlsSettings, urls: Vec<&Url>, advertised: &[Url], prefix: &str, dir: &str| {
-                if !tls_settings.auto_tls || tls_settings.cert.is_some() {
-                    return tls_settings.tls_options(&urls, prefix, self.tls13_only);
-                }
-                let paths = tls_settings.self_signed_options(
-                    &urls,
-                    &data_dir.join("fixtures").join(dir),
-                    prefix,
-                    self.tls13_only,
-                )?;
-                let mut allowed_hosts: Vec<String> =
-                    urls.into_iter().chain(advertised).map(|url| url.host().to_owned()).collect();
-                allowed_hosts.sort();
-                allowed_hosts.dedup();
-                certs_to_generate
-                    .extend(paths.clone().map(|paths| (paths, allowed_hosts, self.cert_validity_years)));
-                Ok(paths)
-            };
+        let mut paths = |tls_settings: &TlsSettings, urls: Vec<&Url>, advertised: &[Url], prefix: &str, dir: &str| {
+            if !tls_settings.auto_tls || tls_settings.cert.is_some() {
+                return tls_settings.tls_options(&urls, prefix, self.tls13_only);
+            }
+            let paths = tls_settings.self_signed_options(
+                &urls,
+                &data_dir.join("fixtures").join(dir),
+                prefix,
+                self.tls13_only,
+            )?;
+            let mut allowed_hosts: Vec<String> =
+                urls.into_iter().chain(advertised).map(|url| url.host().to_owned()).collect();
+            allowed_hosts.sort();
+            allowed_hosts.dedup();
+            certs_to_generate.extend(paths.clone().map(|paths| (paths, allowed_hosts, self.cert_validity_years)));
+            Ok(paths)
+        };
         let advertised_clients = urls_or_default(self.advertise_clients, 2379);
         let doors = client_urls.iter().chain(&metrics).collect();
         let host_tls = HostTls {
@@ -347,11 +317,10 @@ impl Settings {
             peers: paths(&self.peer_tls, listen_peer_urls.iter().collect(), &advertised, "peer-", "peer")?,
             ..HostTls::default()
         };
-        let is_authenticated = host_tls.peers.as_ref().is_some_and(|paths| paths.ca.is_some())
-            || extra_args.peer_secret.is_some();
-        let public_listener = listen
-            .iter()
-            .find(|(listener, candidate)| *listener == Listener::PEERS && !candidate.ip().is_loopback());
+        let is_authenticated =
+            host_tls.peers.as_ref().is_some_and(|paths| paths.ca.is_some()) || extra_args.peer_secret.is_some();
+        let public_listener =
+            listen.iter().find(|(listener, candidate)| *listener == Listener::PEERS && !candidate.ip().is_loopback());
         if let Some((_, candidate)) = public_listener.filter(|_| !is_authenticated) {
             warnings.push(format!(
                 "with these flags, members need no certificate at {candidate}: any client that reaches it can pose as a member; use \
@@ -362,8 +331,7 @@ impl Settings {
         let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
         let mut defaults = config::Args { kv_compacts: Some(false), ..config::Args::default() };
         defaults.doors.zk.zk = Some(Listen::Off);
-        let mut config =
-            self.args.or(extra_args).or(defaults).check(cores).map_err(|error| error.to_string())?;
+        let mut config = self.args.or(extra_args).or(defaults).check(cores).map_err(|error| error.to_string())?;
         config.node = NodeId(own_index as u8 + 1);
         config.data_dir = data_dir;
         config.members =
@@ -378,10 +346,8 @@ impl Settings {
         config.doors.etcd.set_token_ttl(Nanos(ttl_s.saturating_mul(1_000_000_000)));
         config.doors.etcd.is_reconfig_strict = self.is_reconfig_strict;
         let streams = &mut config.doors.etcd.streams_max;
-        *streams = self
-            .streams_max
-            .filter(|limit| *limit > 0)
-            .map_or(*streams, |limit| limit.min(*streams as u64) as usize);
+        *streams =
+            self.streams_max.filter(|limit| *limit > 0).map_or(*streams, |limit| limit.min(*streams as u64) as usize);
         config.admin = config.admin.filter(|_| has_admin);
         config.host_tls = (host_tls.clients.is_some() || host_tls.peers.is_some()).then_some(host_tls);
         config.doors.etcd.client_urls =
@@ -389,11 +355,9 @@ impl Settings {
         config.doors.etcd.name = Some(self.name);
         config.doors.etcd.has_v2 = self.has_v2;
         config.doors.etcd.has_peer_tls = own_url.is_tls;
-        (config.doors.etcd.cors_origins, config.doors.etcd.allowed_hosts) =
-            (self.cors_origins, self.allowed_hosts);
+        (config.doors.etcd.cors_origins, config.doors.etcd.allowed_hosts) = (self.cors_origins, self.allowed_hosts);
         config.doors.etcd.storage_policy = config.doors.etcd.storage_policy.or(Some(storage_policy));
-        config.doors.etcd.progress_interval =
-            self.progress_interval.unwrap_or(config.doors.etcd.progress_interval);
+        config.doors.etcd.progress_interval = self.progress_interval.unwrap_or(config.doors.etcd.progress_interval);
         let peer_urls = founders.iter().enumerate().filter(|(candidate, _)| *candidate != own_index);
         let peer_urls = peer_urls.flat_map(|(_, (_, urls))| urls.clone()).collect();
         Ok(StartupPlan {

@@ -34,9 +34,9 @@ impl std::str::FromStr for Url {
             _ => return Err(format!("{text}: its scheme is none of http, https, unix and unixs")),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
-        let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
-            !host.is_empty() && port.parse::<u16>().is_ok() && !address.contains('/')
-        });
+        let is_valid = address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok() && !address.contains('/'));
         if !is_valid {
             return Err(format!("{text} is not of the form http://HOST:PORT"));
         }
@@ -51,11 +51,7 @@ impl Url {
 
     /// The address to listen at. As in etcd, the host must be an IP address or localhost.
     pub fn bind_address(&self) -> Result<SocketAddr, String> {
-        let port = self
-            .address
-            .rsplit_once(':')
-            .and_then(|(_, port)| port.parse().ok())
-            .expect("it was read with one");
+        let port = self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("it was read with one");
         let ip = match self.host() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
             host => host.parse().map_err(|_| format!("expected IP in URL for binding ({self})"))?,
@@ -107,9 +103,7 @@ mod tests {
         assert_eq!(url.bind_address(), Ok("[::1]:2379".parse().unwrap()));
         let localhost: Url = "http://localhost:1".parse().unwrap();
         assert_eq!(localhost.bind_address(), Ok("127.0.0.1:1".parse().unwrap()));
-        assert!(
-            "http://a.example:1".parse::<Url>().unwrap().bind_address().unwrap_err().contains("expected IP")
-        );
+        assert!("http://a.example:1".parse::<Url>().unwrap().bind_address().unwrap_err().contains("expected IP"));
         for bad in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
             assert!(bad.parse::<Url>().is_err(), "{bad}");
         }

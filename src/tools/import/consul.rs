@@ -34,8 +34,7 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let config =
-        crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
+    let config = crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     if config.members.len() > 1 && config.cluster.is_none() {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
     }
@@ -45,8 +44,7 @@ pub fn run(args: Args) -> Result<(), String> {
     }
     let (catalog, importer) = read_snapshot(
         &args.file,
-        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions)
-            .without_login(),
+        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions).without_login(),
     )
     .map_err(|error| format!("{}: {error}", args.file.display()))?;
     let encoder = Machine::with_catalog(catalog).freeze(Index(1));

@@ -87,9 +87,11 @@ pub fn run(mut args: Args) -> Result<(), String> {
     let (kv, stats) = match &args.file {
         Some(file) => read(file, args.bump_revision, cluster)?,
         None if config.members.len() > 1 => {
-            return Err("founding members must start from the same snapshot: import on one node alone and add the others with \
+            return Err(
+                "founding members must start from the same snapshot: import on one node alone and add the others with \
                         `quorate member add`, or start an empty cluster and run `quorate move start`"
-                .into());
+                    .into(),
+            );
         }
         None => {
             // A configuration built from etcd's flags does not include `--from` and the `--move-*` flags.
@@ -119,8 +121,7 @@ pub fn run(mut args: Args) -> Result<(), String> {
 
 /// Downloads a snapshot from the first server that responds, into a temporary file on the file system of `data_dir`.
 fn fetch(move_config: &mover::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>, String> {
-    let data_dir =
-        std::path::absolute(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+    let data_dir = std::path::absolute(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
     let with_path = |error: io::Error| format!("a temporary file in {}: {error}", dir.display());
     let user = move_config.user_file.as_deref().map(mover::read_user).transpose()?;
@@ -131,12 +132,9 @@ fn fetch(move_config: &mover::MoveConfig, data_dir: &Path) -> Result<Database<Te
             (ca.as_path(), client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())))
         });
         let mut file = TempFile::new(dir).map_err(with_path)?;
-        let result = EtcdClient::connect(
-            &server.address,
-            tls,
-            user.as_ref().map(|(name, password)| (&name[..], &password[..])),
-        )
-        .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).map_err(with_path)));
+        let result =
+            EtcdClient::connect(&server.address, tls, user.as_ref().map(|(name, password)| (&name[..], &password[..])))
+                .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).map_err(with_path)));
         match result {
             Ok(_) => return Database::open(file).map_err(|error| format!("{}: {error}", server.url())),
             Err(error) => failures.push(error),
@@ -151,8 +149,7 @@ fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, Impo
     let file = File::open(path).map_err(|error| with_path(&error))?;
     let length = file.metadata().map_err(|error| with_path(&error))?.len();
     let mut database = Database::open(DataFile { file, length }).map_err(|error| with_path(&error))?;
-    let result =
-        database.verify_checksum().and_then(|_| import_database(&mut database, revision_bump, cluster));
+    let result = database.verify_checksum().and_then(|_| import_database(&mut database, revision_bump, cluster));
     result.map_err(|error| with_path(&error))
 }
 
@@ -202,13 +199,8 @@ fn import_database<S: Source>(
     if planted::is(Bug::RandomImportSecret) {
         secret.update(b"", &runtime::random().to_le_bytes());
     }
-    import
-        .set_auth(users, secret.finish())
-        .map_err(|_| Error::TooLong("the name of a user or role".into()))?;
-    let compacted = if revision_bump > 0 {
-        last_revision + revision_bump
-    } else {
-        snapshot::read_compact_revision(database)?
-    };
+    import.set_auth(users, secret.finish()).map_err(|_| Error::TooLong("the name of a user or role".into()))?;
+    let compacted =
+        if revision_bump > 0 { last_revision + revision_bump } else { snapshot::read_compact_revision(database)? };
     Ok((import.finish(last_revision + revision_bump, compacted), stats))
 }

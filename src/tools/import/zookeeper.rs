@@ -56,9 +56,7 @@ pub enum SessionPolicy {
 pub fn run(args: Args) -> Result<(), String> {
     let (config, _) = zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, true)?;
     if config.learners.contains(&config.node) {
-        return Err(
-            "an observer receives everything from the others: make its directory by `quorate format`".into(),
-        );
+        return Err("an observer receives everything from the others: make its directory by `quorate format`".into());
     }
     if config.members.len() > 1 && config.cluster.is_none() {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
@@ -179,9 +177,7 @@ fn newest_snapshot(data_dir: &Path, warn: &mut impl FnMut(String)) -> Result<Opt
         }
         let state = snapshot::read(&bytes, zxid).map_err(|error| {
             let path = path.display();
-            format!(
-                "{path}: {error}; take another server's data, or move this file away to start from an older one"
-            )
+            format!("{path}: {error}; take another server's data, or move this file away to start from an older one")
         })?;
         return Ok(Some(state));
     }

@@ -102,20 +102,15 @@ impl LockSession<'_> {
             let Some(predecessor) = waiters.kvs.into_iter().max_by_key(|kv| kv.created) else {
                 return Ok(Some(created));
             };
-            let query = HistoryQuery {
-                key: predecessor.key,
-                revision: waiters.revision + 1,
-                ..HistoryQuery::default()
-            };
+            let query =
+                HistoryQuery { key: predecessor.key, revision: waiters.revision + 1, ..HistoryQuery::default() };
             let watch = self.client.watch(query)?;
             loop {
                 if self.stopped.load(Ordering::Relaxed) {
                     return Ok(None);
                 }
                 if !self.keep_alive() {
-                    return Err("no server responded in time: the place in the queue is lost"
-                        .to_owned()
-                        .into());
+                    return Err("no server responded in time: the place in the queue is lost".to_owned().into());
                 }
                 let changes = self.client.next_changes(watch, POLL_INTERVAL)?;
                 if changes.is_some_and(|batch| batch.changes.iter().any(|change| change.deleted)) {

@@ -90,8 +90,7 @@ pub struct Watch {
 impl Watch {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
         let (key, end) = key_range(&self.key, self.prefix);
-        let watch =
-            client.watch(HistoryQuery { key, end, revision: self.from, ..HistoryQuery::default() })?;
+        let watch = client.watch(HistoryQuery { key, end, revision: self.from, ..HistoryQuery::default() })?;
         let mut printed = 0;
         loop {
             let Some(batch) = client.next_changes(watch, Duration::from_secs(60))? else { continue };

@@ -82,10 +82,7 @@ impl Condition {
         ];
         let mut targets = targets.into_iter().flatten();
         let (Some(target), None) = (targets.next(), targets.next()) else {
-            return Err(format!(
-                "the condition on {:?} needs one of value, version, created, modified",
-                self.key
-            ));
+            return Err(format!("the condition on {:?} needs one of value, version, created, modified", self.key));
         };
         let op = match self.is {
             Operator::Equal => CompareOp::Equal,
@@ -100,9 +97,7 @@ impl Condition {
 impl From<Action> for Step {
     fn from(action: Action) -> Step {
         match action {
-            Action::Put { put, value } => {
-                Step::Put(Put { key: put.into(), value: value.into(), ..Put::default() })
-            }
+            Action::Put { put, value } => Step::Put(Put { key: put.into(), value: value.into(), ..Put::default() }),
             Action::Del { del, prefix } => {
                 let (key, end) = key_range(&del, prefix);
                 Step::Delete(Delete { key, end, ..Delete::default() })
@@ -149,7 +144,10 @@ mod tests {
 
     #[test]
     fn a_transaction_is_read_from_json() {
-        let txn = parse_txn(r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#).unwrap();
+        let txn = parse_txn(
+            r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#,
+        )
+        .unwrap();
         let node = &txn.nodes[0];
         assert_eq!((node.compares[0].op, &node.compares[0].target), (CompareOp::Less, &Target::Version(2)));
         assert!(matches!(&node.then[..], [Step::Put(_), Step::Delete(delete)] if delete.end == b"b0"));

@@ -35,10 +35,9 @@ pub fn summary(report: &Value) -> String {
         _ if verification["equal"] == false => {
             format!("{phase}, {lag}, DIFFERENT at revision {}", verification["revision"])
         }
-        _ => format!(
-            "{phase}, {lag}, equal at revision {} ({} s ago)",
-            verification["revision"], verification["age_s"]
-        ),
+        _ => {
+            format!("{phase}, {lag}, equal at revision {} ({} s ago)", verification["revision"], verification["age_s"])
+        }
     }
 }
 
@@ -64,9 +63,7 @@ pub fn format_status(report: &Value) -> String {
     if let Some(step) = report["next"]["step"].as_str() {
         lines.push(format!("next      `quorate move {step}`"));
         lines.extend(
-            as_array(&report["next"]["blockers"])
-                .iter()
-                .map(|blocker| format!("not yet   {}", as_text(blocker))),
+            as_array(&report["next"]["blockers"]).iter().map(|blocker| format!("not yet   {}", as_text(blocker))),
         );
     }
     lines.into_iter().map(|line| line + "\n").collect()
@@ -82,11 +79,7 @@ fn format_member(member: &Value) -> String {
         None => "clients unknown".to_owned(),
     };
     let role = if member["leads"] == true { "leader" } else { "follower" };
-    format!(
-        "etcd      {url}: {} {role}, revision {}, {clients}",
-        as_text(&member["version"]),
-        member["revision"]
-    )
+    format!("etcd      {url}: {} {role}, revision {}, {clients}", as_text(&member["version"]), member["revision"])
 }
 
 pub fn format_comparison(compare: &Value) -> String {
@@ -110,8 +103,7 @@ pub fn format_differences(data: &Value) -> String {
         )
     };
     let format_difference = |difference: &Value| {
-        let end =
-            Some(as_text(&difference["end"])).filter(|end| !end.is_empty()).map(|end| format!(" to {end}"));
+        let end = Some(as_text(&difference["end"])).filter(|end| !end.is_empty()).map(|end| format!(" to {end}"));
         format!(
             "{}{}\n{}{}",
             as_text(&difference["key"]),

@@ -96,12 +96,7 @@ impl BackupArgs {
     }
 }
 
-fn pipe_to_command(
-    command: &str,
-    temp_path: &Path,
-    existing: bool,
-    nodes: &AdminTargets,
-) -> Result<(), String> {
+fn pipe_to_command(command: &str, temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(), String> {
     let (trailer, source) = save::download(temp_path, existing, nodes)?;
     let name = backup_name(&trailer, runtime::wall_ms());
     let input = File::open(temp_path).map_err(|error| format!("{}: {error}", temp_path.display()))?;
@@ -130,8 +125,7 @@ fn backup_name(trailer: &Trailer, now_ms: u64) -> String {
 /// Returns all backups whose names start with `prefix`, except the newest `keep`.
 fn expired_backups(folder: &Path, prefix: &str, keep: usize) -> io::Result<Vec<PathBuf>> {
     let names = fs::read_dir(folder)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let mut names: Vec<String> =
-        names.filter(|name| name.starts_with(prefix) && name.ends_with(".snapshot")).collect();
+    let mut names: Vec<String> = names.filter(|name| name.starts_with(prefix) && name.ends_with(".snapshot")).collect();
     names.sort_unstable();
     names.truncate(names.len().saturating_sub(keep));
     Ok(names.iter().map(|name| folder.join(name)).collect())

@@ -74,12 +74,9 @@ pub fn run(args: &Args) -> Result<(), String> {
     let mut disk = FileDisk::new(Arc::new(dir));
     let recovery = examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None })
         .map_err(|error| log_error(&error))?;
-    let load_from_dir =
-        || newest_state(&mut disk, &args.log, &recovery, args.until).map_err(|error| log_error(&error));
-    let (cluster, (base, mut machine)) =
-        (recovery.superblock.cluster, initial.map_or_else(load_from_dir, Ok)?);
-    let last =
-        replay(&mut disk, &recovery, &mut machine, base, args.until).map_err(|error| log_error(&error))?;
+    let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).map_err(|error| log_error(&error));
+    let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial.map_or_else(load_from_dir, Ok)?);
+    let last = replay(&mut disk, &recovery, &mut machine, base, args.until).map_err(|error| log_error(&error))?;
 
     let temp_path = args.to.with_added_extension("part");
     let chunks = SnapshotChunks(machine.freeze(last.base.index));
@@ -88,10 +85,7 @@ pub fn run(args: &Args) -> Result<(), String> {
         .and_then(|mut standalone| {
             snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, |_| last.base)
                 .map_err(|error| with_path(&temp_path, &error))?;
-            standalone
-                .sync()
-                .and_then(|()| publish(&temp_path, &args.to))
-                .map_err(|error| with_path(&args.to, &error))
+            standalone.sync().and_then(|()| publish(&temp_path, &args.to)).map_err(|error| with_path(&args.to, &error))
         });
     result.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
     println!(
@@ -115,15 +109,12 @@ fn newest_state(
 ) -> Result<(Base, Machine), String> {
     let is_within_target = |index: Index| match until {
         Some(ReplayTarget::Batch(target)) => index <= target,
-        Some(ReplayTarget::Time(target)) => recovery
-            .log
-            .slot(index)
-            .and_then(|slot| slot.header)
-            .is_none_or(|header| header.wall_ms <= target),
+        Some(ReplayTarget::Time(target)) => {
+            recovery.log.slot(index).and_then(|slot| slot.header).is_none_or(|header| header.wall_ms <= target)
+        }
         None => true,
     };
-    let mut error =
-        "it has no checkpoint or snapshot that is early enough; name a snapshot to start from".to_owned();
+    let mut error = "it has no checkpoint or snapshot that is early enough; name a snapshot to start from".to_owned();
     let indexes = recovery
         .snapshots
         .iter()
@@ -171,20 +162,14 @@ fn replay(
         ));
     }
     if log.last_index() < base.index {
-        return Err(format!(
-            "its log ends with batch {}, before the snapshot: {}",
-            log.last_index(),
-            base.index
-        ));
+        return Err(format!("its log ends with batch {}, before the snapshot: {}", log.last_index(), base.index));
     }
     let snapshot_time = log.slot(base.index).and_then(|slot| slot.header).map(|header| header.wall_ms);
     match until {
         Some(ReplayTarget::Batch(target)) if target < base.index => {
             return Err(format!("the snapshot is later than batch {target}: it ends with {}", base.index));
         }
-        Some(ReplayTarget::Time(target))
-            if snapshot_time.is_some_and(|snapshot_time| snapshot_time > target) =>
-        {
+        Some(ReplayTarget::Time(target)) if snapshot_time.is_some_and(|snapshot_time| snapshot_time > target) => {
             let snapshot_time = date(snapshot_time.unwrap_or_default());
             return Err(format!(
                 "the snapshot is later than that: it was taken at {snapshot_time}; begin with an older one"
@@ -218,10 +203,7 @@ fn replay(
 
 fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch, String> {
     let damaged = || {
-        format!(
-            "batch {index} is damaged: take another member's log, or end before it, by --until {}",
-            index.prev()
-        )
+        format!("batch {index} is damaged: take another member's log, or end before it, by --until {}", index.prev())
     };
     let slot = recovery.log.slot(index).filter(|slot| slot.is_present());
     let header = slot.and_then(|slot| slot.header).ok_or_else(damaged)?;
@@ -235,16 +217,12 @@ fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Inde
 /// Applies a batch exactly as a node does. All inputs, including the time, come from the batch.
 fn apply(machine: &mut Machine, batch: &Batch, effects: &mut Effects) -> Result<(), String> {
     let header = batch.header();
-    let ctx = ApplyContext {
-        index: header.index,
-        wall_ms: header.wall_ms,
-        ticks: header.ticks,
-        ..ApplyContext::default()
-    };
+    let ctx =
+        ApplyContext { index: header.index, wall_ms: header.wall_ms, ticks: header.ticks, ..ApplyContext::default() };
     for command in Command::decode_all(batch.body()) {
-        while machine.apply(&ctx, &command, false, effects).map_err(|error| error.to_string())?
-            == ApplyResult::Pending
-        {}
+        while machine.apply(&ctx, &command, false, effects).map_err(|error| error.to_string())? == ApplyResult::Pending
+        {
+        }
     }
     machine.end_batch();
     Ok(())

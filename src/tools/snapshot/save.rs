@@ -37,16 +37,11 @@ pub fn summary(path: &Path, trailer: &Trailer, source: &AdminEndpoint) -> String
 }
 
 /// Makes the cluster take a snapshot, writes it to `temp_path` and checks it. Removes the file if it is incomplete.
-pub fn download(
-    temp_path: &Path,
-    existing: bool,
-    nodes: &AdminTargets,
-) -> Result<(Trailer, AdminEndpoint), String> {
+pub fn download(temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint), String> {
     let source = if existing { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
-    let trailer =
-        fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path)).inspect_err(|_| {
-            let _ = std::fs::remove_file(temp_path);
-        })?;
+    let trailer = fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path)).inspect_err(|_| {
+        let _ = std::fs::remove_file(temp_path);
+    })?;
     Ok((trailer, source))
 }
 
@@ -63,9 +58,8 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
     // A follower forwards the request to the leader. Older releases do not, so fall back to contacting the leader directly.
     let request_snapshot = || {
         let result = nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", "/snapshot");
-        result.or_else(|error| {
-            nodes.send_to_leader("POST", "/snapshot").map(|(_, response)| response).map_err(|_| error)
-        })
+        result
+            .or_else(|error| nodes.send_to_leader("POST", "/snapshot").map(|(_, response)| response).map_err(|_| error))
     };
     let target_index =
         request_snapshot()?["index"].as_u64().ok_or("the leader runs an older release; pass --existing")?;
@@ -73,9 +67,7 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
     loop {
         let status = nodes.fetch_statuses()?;
         let index = status.iter().filter_map(|status| status.number("snapshot")).max();
-        if let Some(source) =
-            status.into_iter().find(|status| status.number("snapshot") >= Some(target_index))
-        {
+        if let Some(source) = status.into_iter().find(|status| status.number("snapshot") >= Some(target_index)) {
             return Ok(source.endpoint);
         }
         // An earlier snapshot has just finished. The request was ignored while that one was in progress, so repeat it.
@@ -84,9 +76,7 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
         }
         previous_index = index;
         if start.elapsed() > SNAPSHOT_TIMEOUT {
-            return Err(format!(
-                "no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs"
-            ));
+            return Err(format!("no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs"));
         }
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -78,15 +78,13 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer), String> {
     let result = length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last_page, start));
     result.transpose().map_err(|e| with_path(&e))?;
     match Trailer::decode(&last_page) {
-        Ok(Some(trailer)) => {
-            Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer))
+        Ok(Some(trailer)) => Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer)),
+        Ok(None) => {
+            Err(with_path(&"not a complete snapshot: it has no trailer; it was cut short, or is another kind of file"))
         }
-        Ok(None) => Err(with_path(
-            &"not a complete snapshot: it has no trailer; it was cut short, or is another kind of file",
-        )),
-        Err((version, writer)) => Err(with_path(&format!(
-            "this build does not read its format, {version}; use `snapshot` of {writer}"
-        ))),
+        Err((version, writer)) => {
+            Err(with_path(&format!("this build does not read its format, {version}; use `snapshot` of {writer}")))
+        }
     }
 }
 
@@ -96,13 +94,8 @@ const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is no snapshot; `s
 pub fn verify(path: &Path) -> Result<Trailer, String> {
     let (mut standalone, trailer) = open(path)?;
     let mut is_root = None;
-    let verified =
-        standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
-    if is_root == Some(true) {
-        Err(format!("{}: {NOT_A_SNAPSHOT}", path.display()))
-    } else {
-        Ok(verified.trailer)
-    }
+    let verified = standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
+    if is_root == Some(true) { Err(format!("{}: {NOT_A_SNAPSHOT}", path.display())) } else { Ok(verified.trailer) }
 }
 
 /// Checks a snapshot, and loads it as a node would.
@@ -112,10 +105,7 @@ pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine), 
 
 /// Like `load`, and also returns the number of records and their bytes. If the snapshot is larger than `max_bytes`, its tables are
 /// only compared with their digests, and the machine has only the core realm.
-pub fn read(
-    path: &Path,
-    max_bytes: u64,
-) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64)), String> {
+pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64)), String> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
     let (mut loader, mut load_error) = (Loader::new(trailer.index), None);
@@ -137,9 +127,8 @@ pub fn read(
     }
     let mut machine = Machine::new();
     let mut parts = loader.finish().map_err(|e| with_path(&e))?;
-    let size = parts
-        .iter()
-        .fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.bytes()));
+    let size =
+        parts.iter().fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.bytes()));
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
     machine.install(parts).map_err(|e| with_path(&e))?;
     Ok((standalone, verified, machine, size))

@@ -40,25 +40,19 @@ impl Ensemble {
             return Err(format!("{} servers are named, and there can be {MEMBERS_MAX}", servers.len()));
         }
         let own_server = servers.iter_mut().find(|server| server.id == NodeId(my_id));
-        let own_server =
-            own_server.ok_or_else(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
+        let own_server = own_server.ok_or_else(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
         let listen = if own_server.is_wildcard() || listen_on_all {
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), own_server.port)
         } else {
             let resolved = (environment.resolve)(&own_server.host, own_server.port);
             resolved.ok_or_else(|| {
-                format!(
-                    "server.{my_id}: {} has no address; name one that this host can find",
-                    own_server.host
-                )
+                format!("server.{my_id}: {} has no address; name one that this host can find", own_server.host)
             })?
         };
         if own_server.is_wildcard() {
             // The other servers' files list this server under its host name.
-            own_server.host = (environment.read)("/proc/sys/kernel/hostname".as_ref())
-                .unwrap_or_default()
-                .trim()
-                .to_owned();
+            own_server.host =
+                (environment.read)("/proc/sys/kernel/hostname".as_ref()).unwrap_or_default().trim().to_owned();
         }
         let members: Vec<_> = servers.iter().map(|server| (server.id, server.address())).collect();
         let entries: Vec<String> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
@@ -93,8 +87,7 @@ impl Ensemble {
         config.listen.push((Listener::PEERS, self.listen));
         // A certificate from `zoo.cfg` is used only for clients. A certificate from the flags or the quorate file also identifies
         // this node to its peers.
-        let is_from_zoo_cfg =
-            |tls: &mut (tls::TlsOptions, ClientAuth)| Some(&tls.0.cert) == zoo_args.tls_cert.as_ref();
+        let is_from_zoo_cfg = |tls: &mut (tls::TlsOptions, ClientAuth)| Some(&tls.0.cert) == zoo_args.tls_cert.as_ref();
         let clients = config.tls.take_if(is_from_zoo_cfg);
         if config.tls.is_none() {
             if self.requires_tls && self.quorum_tls.is_none() {

@@ -12,9 +12,7 @@ fn parse_on_host(hostname: &str, text: &str, id: &str) -> Result<ZooConfig, Stri
     };
     let read = |path: &Path| match path.to_str()? {
         "/proc/sys/kernel/hostname" => Some(format!("{hostname}\n")),
-        "/conf/zoo.cfg.dynamic" => {
-            Some("server.1=zk1:2888:3888;2181\nserver.2=zk2:2888:3888;2181\nversion=1\n".into())
-        }
+        "/conf/zoo.cfg.dynamic" => Some("server.1=zk1:2888:3888;2181\nserver.2=zk2:2888:3888;2181\nversion=1\n".into()),
         path if path.ends_with("/myid") => Some(id.into()),
         _ => None,
     };
@@ -50,17 +48,12 @@ fn a_server_with_a_wildcard_address_matches_its_entry_on_other_servers() {
     let file = |host1: &str, host2: &str| {
         format!("dataDir=/d\nclientPort=2181\nserver.1={host1}:2888:3888\nserver.2={host2}:2888:3888\n")
     };
-    let ensemble_on =
-        |hostname, text: String, id| parse_on_host(hostname, &text, id).unwrap().ensemble.unwrap();
+    let ensemble_on = |hostname, text: String, id| parse_on_host(hostname, &text, id).unwrap().ensemble.unwrap();
     let first = ensemble_on("zk1", file("0.0.0.0", "zk2"), "1");
     let second = ensemble_on("zk2", file("zk1", "0.0.0.0"), "2");
     assert_eq!((first.cluster, &first.members), (second.cluster, &second.members));
     assert_eq!(first.listen, SocketAddr::from(([0, 0, 0, 0], 2888)));
-    assert_ne!(
-        first.cluster,
-        ensemble_on("zk1", file("zk1", "zk3"), "1").cluster,
-        "other servers are another cluster"
-    );
+    assert_ne!(first.cluster, ensemble_on("zk1", file("zk1", "zk3"), "1").cluster, "other servers are another cluster");
 }
 
 #[test]
@@ -107,10 +100,7 @@ fn an_ensemble_keeps_its_certificates() {
     let host_tls = config.host_tls.unwrap();
     let (clients, peers) = (host_tls.clients.unwrap(), host_tls.peers.unwrap());
     assert_eq!((clients.cert, peers.cert), ("/k.pem".into(), "/q.pem".into()));
-    assert_eq!(
-        (host_tls.client_auth, peers.ca, warning),
-        (ClientAuth::Optional, Some("/qca.pem".into()), None)
-    );
+    assert_eq!((host_tls.client_auth, peers.ca, warning), (ClientAuth::Optional, Some("/qca.pem".into()), None));
 }
 
 #[test]

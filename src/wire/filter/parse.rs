@@ -116,8 +116,7 @@ impl<'a> Parser<'a> {
     /// Consumes `words` in order, each surrounded by whitespace. Consumes nothing on a mismatch.
     fn consume_keywords(&mut self, words: &[&str]) -> bool {
         let start = self.position;
-        let is_match =
-            words.iter().all(|word| self.skip_whitespace() && self.consume(word)) && self.skip_whitespace();
+        let is_match = words.iter().all(|word| self.skip_whitespace() && self.consume(word)) && self.skip_whitespace();
         if !is_match {
             self.position = start;
         }
@@ -171,8 +170,7 @@ impl<'a> Parser<'a> {
         }
         let Operand::Path(path) = left else { return self.syntax_error("\"in\" or \"not in\"") };
         let (operator, negated) = self.parse_operator()?;
-        let value =
-            if operator == Operator::Empty { String::new() } else { self.parse_operand()?.into_value() };
+        let value = if operator == Operator::Empty { String::new() } else { self.parse_operand()?.into_value() };
         Ok(Comparison { path, operator, negated, value })
     }
 
@@ -223,8 +221,7 @@ impl<'a> Parser<'a> {
         if !rest.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return self.syntax_error("a name");
         }
-        let end =
-            rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '/')).unwrap_or(rest.len());
+        let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '/')).unwrap_or(rest.len());
         self.position += end;
         Ok(rest[..end].into())
     }

@@ -11,10 +11,7 @@ static ROW: &Fields = &[
     ("TaggedAddresses", FieldType::Map(&FieldType::Struct(ADDRESS))),
     (
         "Checks",
-        FieldType::List(&[
-            ("Status", FieldType::Text),
-            ("Definition", FieldType::Struct(&[("TLS", FieldType::Bool)])),
-        ]),
+        FieldType::List(&[("Status", FieldType::Text), ("Definition", FieldType::Struct(&[("TLS", FieldType::Bool)]))]),
     ),
 ];
 

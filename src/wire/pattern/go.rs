@@ -11,8 +11,7 @@ use std::str::Chars;
 const LARGE_CLASSES_MAX: usize = 16;
 
 const TOO_MANY_CLASSES: &str = "the pattern has too many Unicode classes";
-const CANNOT_FOLD_CASE: &str =
-    "with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p";
+const CANNOT_FOLD_CASE: &str = "with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p";
 
 struct Translator<'a> {
     rest: Peekable<Chars<'a>>,
@@ -81,9 +80,7 @@ impl Translator<'_> {
     fn is_at_posix_class(&self) -> bool {
         let lookahead: String = self.rest.clone().take(":^xdigit:]".len()).collect();
         let name = lookahead.strip_prefix(':').and_then(|rest| rest.split_once(":]"));
-        name.is_some_and(|(name, _)| {
-            name.trim_start_matches('^').bytes().all(|byte| byte.is_ascii_lowercase())
-        })
+        name.is_some_and(|(name, _)| name.trim_start_matches('^').bytes().all(|byte| byte.is_ascii_lowercase()))
     }
 
     /// Copies a POSIX class such as `[:alpha:]`.
@@ -152,9 +149,7 @@ mod tests {
     #[test]
     fn classes_that_are_slow_to_case_fold_are_rejected() {
         assert_eq!(translate("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");
-        for text in
-            [r"(?i)[\Wa]", "(?i)[ -\u{ffff}]", r"(?i)[\x{0}-\x{ffff}]", "(?i:[[:^alpha:]a])", r"(?s-i)\pL"]
-        {
+        for text in [r"(?i)[\Wa]", "(?i)[ -\u{ffff}]", r"(?i)[\x{0}-\x{ffff}]", "(?i:[[:^alpha:]a])", r"(?s-i)\pL"] {
             assert_eq!(translate(text).unwrap_err(), CANNOT_FOLD_CASE, "{text}");
         }
         assert_eq!(translate(&r"\pL".repeat(LARGE_CLASSES_MAX + 1)).unwrap_err(), TOO_MANY_CLASSES);

@@ -44,8 +44,8 @@ impl<C> Server<C> {
             self.meter.total.input += usage.input;
             self.meter.total.output += usage.output;
         }
-        let header_bytes = self.decoder.memory_bytes()
-            + self.header_block.as_ref().map_or(0, |block| block.bytes.capacity());
+        let header_bytes =
+            self.decoder.memory_bytes() + self.header_block.as_ref().map_or(0, |block| block.bytes.capacity());
         let input = self.meter.total.input + header_bytes + self.streams.capacity() * size_of::<Stream<C>>();
         MemoryUsage { input, ..self.meter.total }
     }

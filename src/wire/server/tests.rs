@@ -29,11 +29,7 @@ fn data_frame(stream: u32, bytes: &[u8], flags: u8) -> Vec<u8> {
 }
 
 /// Feeds `input` to the server and describes the events, except the final `Incomplete`.
-fn receive(
-    server: &mut Server<u8>,
-    mut input: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<Vec<String>, ConnectionError> {
+fn receive(server: &mut Server<u8>, mut input: &[u8], out: &mut Vec<u8>) -> Result<Vec<String>, ConnectionError> {
     let mut events = Vec::new();
     loop {
         match server.next_event::<Path>(&mut input, out)? {
@@ -86,8 +82,7 @@ fn a_call_is_received_and_answered_however_it_is_split() {
     put_frame_header(&mut input, 8, frame::PING, 0, 0);
     input.extend(b"12345678");
     for piece_len in [1, 7, 1000] {
-        let (mut server, mut out, mut buffered, mut events) =
-            (Server::default(), Vec::new(), Vec::new(), Vec::new());
+        let (mut server, mut out, mut buffered, mut events) = (Server::default(), Vec::new(), Vec::new(), Vec::new());
         for bytes in input.chunks(piece_len) {
             buffered.extend_from_slice(bytes);
             let mut rest = &buffered[..];
@@ -101,9 +96,7 @@ fn a_call_is_received_and_answered_however_it_is_split() {
                         server.open(stream, end_stream, 0);
                         events.push(headers.0);
                     }
-                    Event::Data { bytes, end_stream, .. } => {
-                        events.push(format!("{} {end_stream}", bytes.len()))
-                    }
+                    Event::Data { bytes, end_stream, .. } => events.push(format!("{} {end_stream}", bytes.len())),
                     _ => {}
                 }
             }
@@ -117,11 +110,8 @@ fn a_call_is_received_and_answered_however_it_is_split() {
         server.send(1, usize::MAX, &mut out, |out| out.extend_from_slice(b"world"));
         server.finish(1, b"t", &mut out);
         let end_stream = frame::END_HEADERS | frame::END_STREAM;
-        let expected = [
-            (frame::HEADERS, frame::END_HEADERS, 1, 1),
-            (frame::DATA, 0, 1, 5),
-            (frame::HEADERS, end_stream, 1, 1),
-        ];
+        let expected =
+            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, end_stream, 1, 1)];
         assert_eq!(parse_frames(&out), expected);
         assert!(server.call_mut(1).is_none(), "it is over");
     }
@@ -241,8 +231,7 @@ fn thousands_of_streams_are_reset_as_fast_as_one() {
     let mut server = Server::<[u64; 40]>::default();
     let start = std::time::Instant::now();
     for round in 0..20u32 {
-        let ids: Vec<u32> =
-            (0..STREAMS_MAX as u32).map(|index| 1 + 2 * (round * STREAMS_MAX as u32 + index)).collect();
+        let ids: Vec<u32> = (0..STREAMS_MAX as u32).map(|index| 1 + 2 * (round * STREAMS_MAX as u32 + index)).collect();
         ids.iter().for_each(|id| server.open(*id, false, [7; 40]));
         assert_eq!(server.calls_mut().count(), STREAMS_MAX);
         assert!(ids.iter().all(|id| server.close(*id).is_some() && server.close(*id).is_none()));
@@ -324,8 +313,7 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
     let failure = (0..).find_map(|index| {
         let id = 1 + 2 * index;
         let round =
-            [headers_frame(id, "/a", 5), window_update(id, 1_000), reset(id), settings(&[WINDOW_MAX, 0])]
-                .concat();
+            [headers_frame(id, "/a", 5), window_update(id, 1_000), reset(id), settings(&[WINDOW_MAX, 0])].concat();
         receive(&mut server, &round, &mut out).err().map(|error| (index, error.code))
     });
     assert_eq!(failure, Some((STREAM_SCANS_MAX, error::ENHANCE_YOUR_CALM)));

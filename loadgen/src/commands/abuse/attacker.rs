@@ -46,11 +46,7 @@ impl AttackConfig {
             connections,
             dial_rate,
             seed: plan.seed,
-            settings: ClientSettings {
-                value: b"v".to_vec(),
-                session_ms: 30_000,
-                access: plan.access.clone(),
-            },
+            settings: ClientSettings { value: b"v".to_vec(), session_ms: 30_000, access: plan.access.clone() },
             traffic: AttackTraffic::new(plan),
         }
     }
@@ -147,8 +143,7 @@ impl<T: ClientProtocol> Attacker<T> {
         let mut ready: Vec<ReadyEvent> = Vec::new();
         while !should_stop() {
             attacker.run_timers();
-            let deadline =
-                attacker.next_dial.min(attacker.next_trickle).min(attacker.clock.now() + 20 * MILLI);
+            let deadline = attacker.next_dial.min(attacker.next_trickle).min(attacker.clock.now() + 20 * MILLI);
             attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready)?;
             // A slot freed here is not reused before the next turn, so no event reaches the wrong connection.
             ready.drain(..).for_each(|event| attacker.on_ready(event));
@@ -253,8 +248,7 @@ impl<T: ClientProtocol> Attacker<T> {
     /// Sends the first bytes on an open connection.
     fn on_connected(&mut self, slot: usize) {
         self.stats.opened += 1;
-        let Some(Connection { protocol, pipe, state, sends_handshake, slow_request, .. }) =
-            &mut self.slots[slot]
+        let Some(Connection { protocol, pipe, state, sends_handshake, slow_request, .. }) = &mut self.slots[slot]
         else {
             return;
         };
@@ -350,8 +344,7 @@ impl<T: ClientProtocol> Attacker<T> {
     /// Called once a second for each connection: sends one more byte of a slow request, or one more request of a client
     /// that never reads.
     fn trickle(&mut self, slot: usize) {
-        let Some(Connection { protocol, pipe, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot]
-        else {
+        let Some(Connection { protocol, pipe, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot] else {
             return;
         };
         match (self.config.kind, *state) {

@@ -37,13 +37,7 @@ pub struct Report {
 impl ServerMonitor {
     pub fn new(plan: &Plan) -> ServerMonitor {
         let memory = plan.pids.iter().map(|&pid| MemoryUsage { pid, ..MemoryUsage::default() }).collect();
-        ServerMonitor {
-            target: plan.target,
-            nodes: plan.all_nodes(),
-            access: plan.access.clone(),
-            memory,
-            term: None,
-        }
+        ServerMonitor { target: plan.target, nodes: plan.all_nodes(), access: plan.access.clone(), memory, term: None }
     }
 
     /// Samples each server's memory, once per second. `is_baseline` is true until the attack begins.
@@ -76,16 +70,14 @@ impl ServerMonitor {
 /// Fetches the node's term, or an equivalent number that grows with each election.
 fn fetch_term(target: Protocol, node: &Node, access: &SecurityConfig) -> Option<u64> {
     if let Some(admin) = node.admin {
-        let status: Value =
-            serde_json::from_str(&http_get(admin, "/status", &SecurityConfig::default())?).ok()?;
+        let status: Value = serde_json::from_str(&http_get(admin, "/status", &SecurityConfig::default())?).ok()?;
         return status["epoch"].as_u64();
     }
     match target {
         Protocol::Zk => zk_epoch(&exchange(node.address, b"srvr", access)?),
         Protocol::Etcd => etcd_leader_changes(&http_get(node.address, "/metrics", access)?),
         Protocol::Consul => {
-            let agent: Value =
-                serde_json::from_str(&http_get(node.address, "/v1/agent/self", access)?).ok()?;
+            let agent: Value = serde_json::from_str(&http_get(node.address, "/v1/agent/self", access)?).ok()?;
             agent["Stats"]["raft"]["term"].as_str()?.parse().ok()
         }
         Protocol::Native | Protocol::Dns => None,
@@ -99,8 +91,7 @@ fn zk_epoch(response: &str) -> Option<u64> {
 }
 
 fn etcd_leader_changes(metrics: &str) -> Option<u64> {
-    let line =
-        metrics.lines().find_map(|line| line.strip_prefix("etcd_server_leader_changes_seen_total "))?;
+    let line = metrics.lines().find_map(|line| line.strip_prefix("etcd_server_leader_changes_seen_total "))?;
     line.trim().parse::<f64>().ok().map(|count| count as u64)
 }
 

@@ -44,15 +44,12 @@ impl AttackTraffic {
         let long_key = |index: u64| format!("{parent}/{index:0>LONG_KEY_LEN$}");
         let (read_keys, write_keys) = match plan.target {
             // These counts keep a request below ZooKeeper's limit of 1 MiB.
-            Protocol::Zk => (
-                (0..20_000).map(workload_key).collect(),
-                (0..plan.keys.min(10_000)).map(workload_key).collect(),
-            ),
+            Protocol::Zk => {
+                ((0..20_000).map(workload_key).collect(), (0..plan.keys.min(10_000)).map(workload_key).collect())
+            }
             Protocol::Native => ((0..2000).map(workload_key).collect(), (0..2000).map(long_key).collect()),
             Protocol::Etcd => ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect()),
-            Protocol::Consul | Protocol::Dns => {
-                ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect())
-            }
+            Protocol::Consul | Protocol::Dns => ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect()),
         };
         let key = format!("{parent}/stranger");
         let parent = if parent.is_empty() { "/" } else { parent }.to_string();
@@ -83,11 +80,7 @@ impl AttackTraffic {
     pub fn send_expensive(&self, protocol: &mut impl ClientProtocol, random: u64, out: &mut Vec<u8>) {
         let ops: Vec<MultiOp<'_>> = match random % 3 {
             0 => {
-                return protocol.encode(
-                    Request::List { prefix: &self.parent, limit: 0, stale: false },
-                    TAG,
-                    out,
-                );
+                return protocol.encode(Request::List { prefix: &self.parent, limit: 0, stale: false }, TAG, out);
             }
             1 => self.read_keys.iter().map(|key| MultiOp::Get(key)).collect(),
             _ => self.write_keys.iter().map(|key| MultiOp::Put(key)).collect(),
@@ -100,8 +93,7 @@ impl AttackTraffic {
         let start = out.len();
         self.send_get(protocol, out);
         let length = out.len() - start;
-        let mut corrupt_byte =
-            |rng: &mut Rng| out[start + rng.below(length as u64) as usize] = rng.next_u64() as u8;
+        let mut corrupt_byte = |rng: &mut Rng| out[start + rng.below(length as u64) as usize] = rng.next_u64() as u8;
         match rng.below(4) {
             0 => (0..=rng.below(CORRUPTED_BYTES_MAX)).for_each(|_| corrupt_byte(rng)),
             1 => (0..4 * length).for_each(|_| corrupt_byte(rng)),

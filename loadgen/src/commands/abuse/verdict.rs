@@ -110,8 +110,7 @@ impl Findings {
             "good clients", "secs", "ops/s", "errors", "p50 us", "p99 us", "worst us"
         );
         for (name, phase) in PHASES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
-            let metric =
-                |name: &str| phase[name].as_f64().map_or("-".into(), |metric| format!("{metric:.0}"));
+            let metric = |name: &str| phase[name].as_f64().map_or("-".into(), |metric| format!("{metric:.0}"));
             let _ = writeln!(
                 text,
                 "{name:<15} {:>5} {:>10} {:>8} {:>10} {:>10} {:>10}",
@@ -145,11 +144,9 @@ impl Findings {
         }
         let elections = self.servers.elections.map_or("not told".into(), |count| count.to_string());
         let _ = writeln!(text, "elections: {elections}");
-        for (label, reasons) in [
-            ("PARTIAL", &self.problems.partial),
-            ("INVALID", &self.problems.invalid),
-            ("HARM", &self.violations),
-        ] {
+        for (label, reasons) in
+            [("PARTIAL", &self.problems.partial), ("INVALID", &self.problems.invalid), ("HARM", &self.violations)]
+        {
             for reason in reasons {
                 let _ = writeln!(text, "{label}: {reason}");
             }

@@ -27,9 +27,7 @@ pub fn open(dir: &Path, args: &CompareArgs, a: &Side, b: &Side) -> Result<Result
     let usage_error = |error: String| Failure::new(Exit::Usage, error);
     if dir.join("series.json").exists() {
         let name = dir.display();
-        return Err(usage_error(format!(
-            "{name} holds results already, and they are never edited; pass another"
-        )));
+        return Err(usage_error(format!("{name} holds results already, and they are never edited; pass another")));
     }
     results::prepare_dir(dir).map_err(usage_error)?;
     let workload = args.load.workload.clone().unwrap_or_else(|| "load".into());

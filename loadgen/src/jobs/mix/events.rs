@@ -42,11 +42,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
 
     fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<EventsWorkload, RunError> {
         let (root, run_id) = (ctx.create_root(first_client)?, unique_run_id());
-        ctx.call(
-            first_client,
-            Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }),
-            "grant a lease",
-        )?;
+        ctx.call(first_client, Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }), "grant a lease")?;
         let (clock, granted_at) = (ctx.clock, ctx.clock.now());
         Ok(EventsWorkload {
             root,
@@ -66,11 +62,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
         if needs_new_lease && self.granting_client.is_none() {
             self.granting_client = Some(index);
             let lease = self.run_id + self.lease_index + 1;
-            pool.send(
-                first_client + index,
-                Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }),
-                TAG_REQUEST,
-            );
+            pool.send(first_client + index, Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }), TAG_REQUEST);
         } else {
             self.create(pool, first_client + index);
         }
@@ -88,8 +80,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
         if self.granting_client == Some(index) {
             self.granting_client = None;
             if code == 0 {
-                (self.lease_index, self.lease_events, self.granted_at) =
-                    (self.lease_index + 1, 0, self.clock.now());
+                (self.lease_index, self.lease_events, self.granted_at) = (self.lease_index + 1, 0, self.clock.now());
             }
             self.create(pool, first_client + index);
             return Outcome::Retry;

@@ -89,8 +89,7 @@ impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M>
                 pool.send(client, Request::List { prefix: &dir, limit: 0, stale: false }, TAG_REQUEST);
             }
             1 => {
-                let removed =
-                    if self.rng.chance(REMOVE_PROBABILITY) { self.created[index].pop_front() } else { None };
+                let removed = if self.rng.chance(REMOVE_PROBABILITY) { self.created[index].pop_front() } else { None };
                 if let Some(key) = removed {
                     pool.send(client, Request::Delete(&key), TAG_REQUEST);
                 } else {

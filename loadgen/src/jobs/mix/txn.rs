@@ -39,8 +39,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
             _ => 0.5,
         };
         let root = ctx.create_root(first_client)?;
-        let workload =
-            TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(KEYS), read_ratio };
+        let workload = TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(KEYS), read_ratio };
         // Only reads need keys that exist.
         if read_ratio > 0.0 {
             ctx.create_keys(first_client, workload.key_count as usize, |index| workload.key(index as u64))?;

@@ -14,13 +14,8 @@ pub struct Slot {
     pub busy: bool,
 }
 
-pub const FREE_SLOT: Slot = Slot {
-    op: Op { kind: OpKind::Read, key: 0, stamp: 0 },
-    intended_at: 0,
-    sent_at: 0,
-    last_sent_at: 0,
-    busy: false,
-};
+pub const FREE_SLOT: Slot =
+    Slot { op: Op { kind: OpKind::Read, key: 0, stamp: 0 }, intended_at: 0, sent_at: 0, last_sent_at: 0, busy: false };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {

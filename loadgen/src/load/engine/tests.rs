@@ -67,10 +67,8 @@ fn due_requests_rotate_over_groups_of_connections() {
     thread::spawn(move || null::serve(Protocol::Native, listener, 8, None));
     engine.connect(60 * SECOND).expect("all are greeted");
     engine.set_depth(Some(64));
-    let in_flight =
-        |engine: &Engine<NativeDriver>| engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>();
-    let count =
-        |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
+    let in_flight = |engine: &Engine<NativeDriver>| engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>();
+    let count = |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
     let now = engine.clock.now();
     engine.issue(&mut OverdueSource(10 * 64), now);
     let first = in_flight(&engine);
@@ -94,9 +92,7 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     let mut engine = engine::<ConsulDriver>(&listener, Protocol::Consul, 1);
     let server = thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("a guest");
-        for (status, body) in
-            [(200, "\"\""), (500, "No cluster leader"), (500, "No cluster leader"), (200, "true")]
-        {
+        for (status, body) in [(200, "\"\""), (500, "No cluster leader"), (500, "No cluster leader"), (200, "true")] {
             let mut request = Vec::new();
             while !request.windows(4).any(|window| window == b"\r\n\r\n") {
                 let mut buf = [0; 1024];

@@ -90,15 +90,12 @@ impl ClientProtocol for ConsulClient {
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
         let get = |path: String| ("GET", path, None, ResponseKind::Plain);
         let put = |path: String, body: Vec<u8>, kind| ("PUT", path, Some(body), kind);
-        let watch =
-            |path: String, once| ("GET", path.clone(), None, ResponseKind::InitialQuery { path, once });
+        let watch = |path: String, once| ("GET", path.clone(), None, ResponseKind::InitialQuery { path, once });
         let (method, path, body, kind) = match request {
             Request::OpenSession => {
                 return self.encode(Request::Consul(ConsulRequest::CreateSession(TTL_S)), tag, out);
             }
-            Request::KeepAlive => {
-                put(format!("session/renew/{}", self.session), Vec::new(), ResponseKind::Renewal)
-            }
+            Request::KeepAlive => put(format!("session/renew/{}", self.session), Vec::new(), ResponseKind::Renewal),
             Request::Create { key, ephemeral: true } | Request::Acquire(key) => {
                 put(format!("kv/{key}?acquire={}", self.session), self.value.clone(), ResponseKind::Boolean)
             }
@@ -139,8 +136,7 @@ impl ClientProtocol for ConsulClient {
                     };
                     let checks: Vec<Value> = (0..checks).map(check).collect();
                     let service = json!({ "Service": service, "ID": id, "Port": 80 });
-                    let body =
-                        json!({ "Node": node, "Address": "10.0.0.1", "Service": service, "Checks": checks });
+                    let body = json!({ "Node": node, "Address": "10.0.0.1", "Service": service, "Checks": checks });
                     put("catalog/register".into(), body.to_string().into(), ResponseKind::Plain)
                 }
                 ConsulRequest::CatalogDeregister(name) => {
@@ -159,9 +155,7 @@ impl ClientProtocol for ConsulClient {
                     let verb = if is_healthy { "pass" } else { "fail" };
                     put(format!("agent/check/{verb}/service:{id}"), Vec::new(), ResponseKind::Renewal)
                 }
-                ConsulRequest::WatchHealth(service) => {
-                    watch(format!("health/service/{service}?passing"), false)
-                }
+                ConsulRequest::WatchHealth(service) => watch(format!("health/service/{service}?passing"), false),
                 ConsulRequest::CountPassing(service) => {
                     ("GET", format!("health/service/{service}?passing&stale"), None, ResponseKind::Count)
                 }
@@ -179,12 +173,7 @@ impl ClientProtocol for ConsulClient {
         self.send_request(method, &path, body.as_deref(), (tag, kind), out);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
         let (mut rest, was_ready) = (input, self.agent.ready);
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
             let status = response.status;
@@ -199,8 +188,7 @@ impl ClientProtocol for ConsulClient {
                 ResponseKind::Renewal => done(if status == 200 { 0 } else { i32::from(status) }),
                 ResponseKind::Count => {
                     let list: Option<Value> = serde_json::from_slice(&response.body).ok();
-                    let value =
-                        list.and_then(|list| Some(list.as_array()?.len())).map_or(-1, |count| count as i64);
+                    let value = list.and_then(|list| Some(list.as_array()?.len())).map_or(-1, |count| count as i64);
                     Event::Done { tag, code, value }
                 }
                 ResponseKind::Session => {
@@ -211,9 +199,7 @@ impl ClientProtocol for ConsulClient {
                 }
                 ResponseKind::Boolean if code == 0 && !response.body.starts_with(b"true") => done(LOCK_HELD),
                 ResponseKind::Boolean => done(code),
-                ResponseKind::InitialQuery { path, .. } | ResponseKind::BlockingQuery { path, .. }
-                    if code != 0 =>
-                {
+                ResponseKind::InitialQuery { path, .. } | ResponseKind::BlockingQuery { path, .. } if code != 0 => {
                     return Err(DecodeError(format!("status {status} to a query of {path}")));
                 }
                 // A blocking query for a missing key could wait forever, and block all later requests.
@@ -267,17 +253,13 @@ mod tests {
 
     fn response(status: &str, index: u64, body: &str) -> Vec<u8> {
         let length = body.len();
-        format!("HTTP/1.1 {status}\r\nX-Consul-Index: {index}\r\nContent-Length: {length}\r\n\r\n{body}")
-            .into_bytes()
+        format!("HTTP/1.1 {status}\r\nX-Consul-Index: {index}\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
     }
 
     #[test]
     fn a_session_acquires_and_a_query_waits_once() {
-        let mut consul = ConsulClient::new(&ClientSettings {
-            value: b"v".to_vec(),
-            session_ms: 9,
-            access: Default::default(),
-        });
+        let mut consul =
+            ConsulClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
         let (mut out, mut events) = (Vec::new(), Vec::new());
         consul.handshake(&mut out);
         consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");
@@ -297,8 +279,7 @@ mod tests {
         consul.decode(&response("200 OK", 78, "[]"), &mut out, &mut events).expect("valid");
         assert!(out.is_empty(), "it waits no more");
         let done = |tag, code| Event::Done { tag, code, value: 0 };
-        let expected =
-            [Event::Ready, done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired];
+        let expected = [Event::Ready, done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired];
         assert_eq!(events, expected);
     }
 
@@ -306,11 +287,8 @@ mod tests {
     /// behind that query.
     #[test]
     fn a_key_that_is_gone_is_not_waited_for() {
-        let mut consul = ConsulClient::new(&ClientSettings {
-            value: Vec::new(),
-            session_ms: 9,
-            access: Default::default(),
-        });
+        let mut consul =
+            ConsulClient::new(&ClientSettings { value: Vec::new(), session_ms: 9, access: Default::default() });
         let (mut out, mut events) = (Vec::new(), Vec::new());
         consul.handshake(&mut out);
         consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");

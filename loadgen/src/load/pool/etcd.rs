@@ -5,8 +5,7 @@ pub mod requests;
 use std::collections::{HashMap, VecDeque};
 
 use super::{
-    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
-    prefix_range,
+    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
 };
 use crate::wire::DecodeError;
 use crate::wire::etcd::connection::{GrpcConnection, StreamEvent};
@@ -137,9 +136,7 @@ impl ClientProtocol for EtcdClient {
                 }
                 put_field(&mut message, 1, &create);
                 let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
-                self.watch
-                    .pending
-                    .push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
+                self.watch.pending.push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
                 return self.send_on_stream(HeaderField::Watch, &message, out);
             }
             Request::Get { key, revision, stale } => {
@@ -158,19 +155,10 @@ impl ClientProtocol for EtcdClient {
             Request::CompareAndSwap { key, revision, is_put: put } => {
                 let mut delete = Vec::new();
                 put_field(&mut delete, 1, key.as_bytes());
-                let on_success = if put {
-                    self.encode_txn_op(&MultiOp::Put(key))
-                } else {
-                    txn::encode_op(txn::DELETE, &delete)
-                };
+                let on_success =
+                    if put { self.encode_txn_op(&MultiOp::Put(key)) } else { txn::encode_op(txn::DELETE, &delete) };
                 let get = self.encode_txn_op(&MultiOp::Get(key));
-                txn::encode_cas(
-                    &mut message,
-                    key.as_bytes(),
-                    ExpectedRevision::Modified(revision),
-                    &on_success,
-                    &get,
-                );
+                txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Modified(revision), &on_success, &get);
                 (HeaderField::Txn, ResponseKind::CompareAndSwap)
             }
             Request::Etcd(request) => match self.encode_etcd_request(request, tag, &mut message, out) {
@@ -184,12 +172,7 @@ impl ClientProtocol for EtcdClient {
         self.pending.insert(stream, Call { tag, kind, response: Vec::new(), records: 0 });
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
         let (mut rest, was_ready) = (input, self.connection.ready);
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
@@ -299,12 +282,7 @@ impl EtcdClient {
     }
 
     /// Completes the call on `stream` with the gRPC status `code`.
-    fn on_stream_end(
-        &mut self,
-        stream: u32,
-        mut code: i32,
-        events: &mut Vec<Event>,
-    ) -> Result<(), DecodeError> {
+    fn on_stream_end(&mut self, stream: u32, mut code: i32, events: &mut Vec<Event>) -> Result<(), DecodeError> {
         if stream == self.watch.stream_id || stream == self.keep_alive.stream_id {
             return Err(DecodeError("the server ended a stream of watches or leases".into()));
         }

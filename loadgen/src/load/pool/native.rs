@@ -4,15 +4,14 @@
 use std::collections::HashMap;
 
 use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, RangeResult, Record, Step,
-    Target, Txn, reply_flag as flags,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, RangeResult, Record, Step, Target,
+    Txn, reply_flag as flags,
 };
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, RequestKind as Kind, ResponseKind};
 
 use super::{
-    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
-    prefix_range,
+    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
 };
 use crate::wire::DecodeError;
 use crate::wire::native::Connection;
@@ -57,8 +56,7 @@ impl ClientProtocol for NativeClient {
     }
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
-        let put =
-            |key: &str, lease| Put { key: key.into(), value: self.settings.value.clone(), lease, flags: 0 };
+        let put = |key: &str, lease| Put { key: key.into(), value: self.settings.value.clone(), lease, flags: 0 };
         let mut request_id = u64::from(tag);
         let (kind, body) = match request {
             Request::OpenSession => {
@@ -133,12 +131,7 @@ impl ClientProtocol for NativeClient {
         wire::put_frame(out, kind as u8, request_id, &body);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
         let (mut rest, was_ready) = (input, self.connection.ready);
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
             let watch = self.watches.get(&header.request_id).copied();
@@ -234,16 +227,12 @@ mod tests {
 
     #[test]
     fn a_lock_is_attached_to_the_lease_and_a_fired_watch_is_cancelled() {
-        let mut native = NativeClient::new(&ClientSettings {
-            value: Vec::new(),
-            session_ms: 4500,
-            access: Default::default(),
-        });
+        let mut native =
+            NativeClient::new(&ClientSettings { value: Vec::new(), session_ms: 4500, access: Default::default() });
         native.connection.ready = true;
         let (mut out, mut events) = (Vec::new(), Vec::new());
         native.encode(Request::OpenSession, 1, &mut out);
-        let granted =
-            frame(ResponseKind::Reply, 1, Status::Ok, 0, &[7u64.to_le_bytes(), 5u64.to_le_bytes()].concat());
+        let granted = frame(ResponseKind::Reply, 1, Status::Ok, 0, &[7u64.to_le_bytes(), 5u64.to_le_bytes()].concat());
         native.decode(&granted, &mut out, &mut events).expect("valid");
         out.clear();
         native.encode(Request::Acquire("lock"), 2, &mut out);
@@ -267,11 +256,7 @@ mod tests {
         assert_eq!(out[5], Kind::CancelWatch as u8);
         assert_eq!(out.len(), wire::HEADER_BYTES + 8, "once");
         native
-            .decode(
-                &frame(ResponseKind::WatchEnded, FIRST_WATCH_ID, Status::Ok, 0, &[]),
-                &mut out,
-                &mut events,
-            )
+            .decode(&frame(ResponseKind::WatchEnded, FIRST_WATCH_ID, Status::Ok, 0, &[]), &mut out, &mut events)
             .expect("valid");
         let done = |tag, code| Event::Done { tag, code, value: 5 };
         assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired]);
@@ -279,11 +264,8 @@ mod tests {
 
     #[test]
     fn failed_cas_returns_the_current_revision() {
-        let mut native = NativeClient::new(&ClientSettings {
-            value: Vec::new(),
-            session_ms: 4500,
-            access: Default::default(),
-        });
+        let mut native =
+            NativeClient::new(&ClientSettings { value: Vec::new(), session_ms: 4500, access: Default::default() });
         native.connection.ready = true;
         let (mut out, mut events) = (Vec::new(), Vec::new());
         native.encode(Request::CompareAndSwap { key: "k", revision: 3, is_put: true }, 1, &mut out);
@@ -300,10 +282,8 @@ mod tests {
             frame(ResponseKind::Reply, 2, Status::Ok, flags::SUCCEEDED, &[]),
         ];
         native.decode(&responses.concat(), &mut out, &mut events).expect("valid");
-        let expected = [
-            Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 },
-            Event::Done { tag: 2, code: 0, value: 5 },
-        ];
+        let expected =
+            [Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 }, Event::Done { tag: 2, code: 0, value: 5 }];
         assert_eq!(events, expected);
     }
 }

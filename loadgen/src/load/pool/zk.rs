@@ -5,9 +5,8 @@ use std::collections::VecDeque;
 use super::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
 use crate::wire::DecodeError;
 use crate::wire::zk::session::{
-    CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ, PERSISTENT, PING,
-    Reply, SET_DATA, Session, XID_NOTIFICATION, XID_PING, begin_frame, end_frame, i32_at, put_acl, put_bytes,
-    put_i32,
+    CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ, PERSISTENT, PING, Reply,
+    SET_DATA, Session, XID_NOTIFICATION, XID_PING, begin_frame, end_frame, i32_at, put_acl, put_bytes, put_i32,
 };
 
 /// The byte offset of `numChildren` within a Stat.
@@ -82,9 +81,7 @@ impl ClientProtocol for ZkClient {
                 put_bytes(out, key.as_bytes());
                 out.push(u8::from(matches!(request, Request::Watch(_) | Request::WatchOnce(_))));
             }
-            Request::Get { key, .. }
-            | Request::List { prefix: key, .. }
-            | Request::WatchPrefix { key, .. } => {
+            Request::Get { key, .. } | Request::List { prefix: key, .. } | Request::WatchPrefix { key, .. } => {
                 put_bytes(out, key.as_bytes());
                 out.push(u8::from(matches!(request, Request::WatchPrefix { .. })));
             }
@@ -97,12 +94,7 @@ impl ClientProtocol for ZkClient {
         end_frame(out, frame);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        _out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], _out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
         let (mut rest, was_ready) = (input, self.session.ready);
         while let Some(Reply { xid, err: mut code, body }) = self.session.next_reply(&mut rest)? {
             match xid {
@@ -213,11 +205,8 @@ mod tests {
 
     #[test]
     fn decodes_replies_notifications_and_counts() {
-        let mut zk = ZkClient::new(&ClientSettings {
-            value: vec![b'v'; 3],
-            session_ms: 9000,
-            access: Default::default(),
-        });
+        let mut zk =
+            ZkClient::new(&ClientSettings { value: vec![b'v'; 3], session_ms: 9000, access: Default::default() });
         let (mut out, mut events) = (Vec::new(), Vec::new());
         zk.handshake(&mut out);
         let mut input = Vec::new();

@@ -62,10 +62,7 @@ impl Axis {
             Scale::Linear => {
                 let raw_step = (self.high - self.low) / 5.0;
                 let unit = 10f64.powf(raw_step.log10().floor());
-                let step = [1.0, 2.0, 5.0, 10.0]
-                    .map(|factor| factor * unit)
-                    .into_iter()
-                    .find(|step| *step >= raw_step);
+                let step = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * unit).into_iter().find(|step| *step >= raw_step);
                 let step = step.unwrap_or(raw_step);
                 let first = (self.low / step).ceil() as i64;
                 (first..).map(|index| index as f64 * step).take_while(|tick| *tick <= self.high).collect()
@@ -74,22 +71,14 @@ impl Axis {
     }
 
     /// Draws a horizontal axis at `bottom`, with grid lines up to `top`. Without `ticks` it is labelled with numbers.
-    pub fn draw_horizontal(
-        &self,
-        name: &str,
-        ticks: &[(f64, String)],
-        (top, bottom): (f64, f64),
-        svg: &mut String,
-    ) {
+    pub fn draw_horizontal(&self, name: &str, ticks: &[(f64, String)], (top, bottom): (f64, f64), svg: &mut String) {
         let numbers: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
         let ticks = if ticks.is_empty() { &numbers[..] } else { ticks };
         let mut free_from = f64::MIN;
         for (tick, text) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
             let (pos, half_width) = (self.position(*tick), text.chars().count() as f64 * CHAR_WIDTH / 2.0);
-            let _ = writeln!(
-                svg,
-                "<line x1=\"{pos:.1}\" x2=\"{pos:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
-            );
+            let _ =
+                writeln!(svg, "<line x1=\"{pos:.1}\" x2=\"{pos:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>");
             // A label that would touch the previous one is left out.
             if pos - half_width >= free_from {
                 draw_label((pos, bottom + 16.0), "middle", text, svg);
@@ -104,18 +93,15 @@ impl Axis {
         let ticks: String =
             self.ticks().iter().map(|tick| format!("M{:.1} {top}V{bottom}", self.position(*tick))).collect();
         let (start, end) = (self.start, self.end);
-        let _ =
-            writeln!(svg, "<path d=\"M{start} {top}H{end}M{start} {bottom}H{end}{ticks}\" class=\"grid\"/>");
+        let _ = writeln!(svg, "<path d=\"M{start} {top}H{end}M{start} {bottom}H{end}{ticks}\" class=\"grid\"/>");
     }
 
     /// Draws a vertical axis at `left`, with grid lines to `right`, and its name above it.
     pub fn draw_vertical(&self, name: &str, (left, right): (f64, f64), svg: &mut String) {
         for tick in self.ticks() {
             let pos = self.position(tick);
-            let _ = writeln!(
-                svg,
-                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{pos:.1}\" y2=\"{pos:.1}\" class=\"grid\"/>"
-            );
+            let _ =
+                writeln!(svg, "<line x1=\"{left}\" x2=\"{right}\" y1=\"{pos:.1}\" y2=\"{pos:.1}\" class=\"grid\"/>");
             draw_label((left - 6.0, pos + 4.0), "end", &format_short(tick), svg);
         }
         draw_label((MARGIN, self.end - 14.0), "start", name, svg);
@@ -158,9 +144,6 @@ mod tests {
 
     #[test]
     fn labels_are_short() {
-        assert_eq!(
-            [0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(format_short),
-            ["0", "0.1", "100", "1,000", "20k", "1.5M"]
-        );
+        assert_eq!([0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(format_short), ["0", "0.1", "100", "1,000", "20k", "1.5M"]);
     }
 }

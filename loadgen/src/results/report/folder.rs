@@ -112,11 +112,7 @@ impl ResultsFolder {
             env: read_json(&path.join("env.json"))?,
             versions: read_json(&path.join("versions.json"))?,
             cells: Vec::new(),
-            verdicts: path
-                .join(VERDICTS_FILE)
-                .exists()
-                .then(|| read_json(&path.join(VERDICTS_FILE)))
-                .transpose()?,
+            verdicts: path.join(VERDICTS_FILE).exists().then(|| read_json(&path.join(VERDICTS_FILE))).transpose()?,
             read_errors: Vec::new(),
             unpacked: UnpackedArchive::open(path)?.map(Rc::new),
             series,
@@ -134,10 +130,8 @@ impl ResultsFolder {
                         Err(message) if path.join(&file).exists() => folder.read_errors.push(message),
                         // The run started but never finished. It counts as failed only if it left a `failed.txt`.
                         Err(_) => {
-                            let log =
-                                fs::read_to_string(path.join(&relative).join(&round).join("failed.txt"));
-                            let last_line =
-                                log.ok().and_then(|log| Some(log.trim().lines().last()?.to_string()));
+                            let log = fs::read_to_string(path.join(&relative).join(&round).join("failed.txt"));
+                            let last_line = log.ok().and_then(|log| Some(log.trim().lines().last()?.to_string()));
                             cell.failed_rounds.extend(last_line.map(|last_line| (round, last_line)));
                         }
                     }
@@ -211,9 +205,8 @@ impl UnpackedArchive {
         }
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let index = COUNT.fetch_add(1, Ordering::Relaxed);
-        let unpacked = UnpackedArchive(
-            std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())),
-        );
+        let unpacked =
+            UnpackedArchive(std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())));
         let archive_error = |message: String| format!("{}: {message}", archive.display());
         fs::create_dir_all(&unpacked.0).map_err(|error| archive_error(error.to_string()))?;
         let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked.0).status();

@@ -15,8 +15,7 @@ pub fn generate(dir: &Path) -> Result<ReportFiles, String> {
     let entries = fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.sort();
-    let (series, rest): (Vec<_>, Vec<_>) =
-        paths.into_iter().partition(|path| path.join("series.json").exists());
+    let (series, rest): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.join("series.json").exists());
     for path in series {
         folders.push(ResultsFolder::read(&path)?);
     }
@@ -118,11 +117,7 @@ fn headline_table(folders: &[ResultsFolder]) -> String {
     }
     for (source, names) in &sources {
         let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
-        let _ = if sources.len() == 1 {
-            writeln!(text, "\n{source}")
-        } else {
-            writeln!(text, "\n{names}: {source}")
-        };
+        let _ = if sources.len() == 1 { writeln!(text, "\n{source}") } else { writeln!(text, "\n{names}: {source}") };
     }
     if sources.is_empty() { "No figures are published yet.\n".into() } else { text }
 }
@@ -135,10 +130,7 @@ fn has_headline(folder: &ResultsFolder, title: &str) -> bool {
 
 /// The comments that enclose a generated part of the README.md.
 fn markers(section: &str) -> (String, String) {
-    (
-        format!("<!-- {section}: made by `loadgen report --claims results` -->"),
-        format!("<!-- end of {section} -->"),
-    )
+    (format!("<!-- {section}: made by `loadgen report --claims results` -->"), format!("<!-- end of {section} -->"))
 }
 
 fn replace_section(text: &str, section: &str, new_text: &str) -> Option<String> {

@@ -44,10 +44,7 @@ pub fn plots(folder: &ResultsFolder) -> Vec<(String, String)> {
         )
     };
     let sections = sections(folder);
-    sections
-        .iter()
-        .flat_map(|(heading, figures)| figures.iter().map(|figure| file(heading, figure)))
-        .collect()
+    sections.iter().flat_map(|(heading, figures)| figures.iter().map(|figure| file(heading, figure))).collect()
 }
 
 pub fn html(folder: &ResultsFolder) -> String {
@@ -113,17 +110,10 @@ fn families(
 
 fn curves(folder: &ResultsFolder, members: &[(&str, f64)], field: &str) -> Vec<Line> {
     let line = |system: &String| {
-        let mut points: Vec<(f64, f64)> = members
-            .iter()
-            .filter_map(|(name, x)| Some((*x, median(folder.cell(name, system)?, field)?)))
-            .collect();
+        let mut points: Vec<(f64, f64)> =
+            members.iter().filter_map(|(name, x)| Some((*x, median(folder.cell(name, system)?, field)?))).collect();
         points.sort_by(|a, b| a.0.total_cmp(&b.0));
-        Line {
-            name: system.clone(),
-            colour: system_colour(folder, system),
-            points,
-            line_style: LineStyle::Solid,
-        }
+        Line { name: system.clone(), colour: system_colour(folder, system), points, line_style: LineStyle::Solid }
     };
     folder.series.systems.iter().map(line).filter(|line| !line.points.is_empty()).collect()
 }
@@ -135,10 +125,8 @@ fn read_ratio_charts(folder: &ResultsFolder) -> Vec<Figure> {
         chart.lines = curves(folder, &members, "ops_per_s");
         let points = published_points(family).to_vec();
         if !points.is_empty() && !chart.lines.is_empty() {
-            let name = format!(
-                "published: {}",
-                workload::find_published(family).map_or("", |published| published.source)
-            );
+            let name =
+                format!("published: {}", workload::find_published(family).map_or("", |published| published.source));
             chart.lines.push(Line { name, colour: "#000", points, line_style: LineStyle::Points });
         }
         figures.extend(chart.svg().map(|svg| (family.to_string(), svg)));
@@ -185,12 +173,7 @@ fn latency_load_charts(folder: &ResultsFolder) -> Vec<Figure> {
         let colour = system_colour(folder, system);
         if open_loop.len() > 1 {
             let name = format!("{system}, open loop");
-            load_chart.lines.push(Line {
-                name,
-                colour,
-                points: open_loop.split_off(0),
-                line_style: LineStyle::Solid,
-            });
+            load_chart.lines.push(Line { name, colour, points: open_loop.split_off(0), line_style: LineStyle::Solid });
         }
         closed_loop.append(&mut open_loop);
         if !closed_loop.is_empty() {
@@ -231,16 +214,10 @@ fn percentile_charts(folder: &ResultsFolder) -> Vec<Figure> {
                 let points = run.map(|run| folder.spectrum(run, op_name)).unwrap_or_default();
                 if !points.is_empty() {
                     let colour = system_colour(folder, system);
-                    chart.lines.push(Line {
-                        name: system.clone(),
-                        colour,
-                        points,
-                        line_style: LineStyle::Solid,
-                    });
+                    chart.lines.push(Line { name: system.clone(), colour, points, line_style: LineStyle::Solid });
                 }
             }
-            figures
-                .extend(chart.svg().map(|svg| (format!("{}, {op_name}, first round", workload.name), svg)));
+            figures.extend(chart.svg().map(|svg| (format!("{}, {op_name}, first round", workload.name), svg)));
         }
     }
     figures
@@ -255,8 +232,7 @@ fn time_series_charts(folder: &ResultsFolder) -> Vec<Figure> {
             let Some(run) = folder.cell(&workload.name, system).and_then(|cell| cell.rounds().next()) else {
                 continue;
             };
-            let to_point =
-                |value: &serde_json::Value| Some((value["second"].as_f64()? + 0.5, value["ops"].as_f64()?));
+            let to_point = |value: &serde_json::Value| Some((value["second"].as_f64()? + 0.5, value["ops"].as_f64()?));
             let points: Vec<(f64, f64)> =
                 run.result["series"].as_array().into_iter().flatten().filter_map(to_point).collect();
             if points.len() > 2 {
@@ -269,13 +245,10 @@ fn time_series_charts(folder: &ResultsFolder) -> Vec<Figure> {
             }
         }
         // Draw a single marker if all systems had the same fault at the same time.
-        let all_same =
-            events.iter().all(|(time, fault, _)| *fault == events[0].1 && (time - events[0].0).abs() < 0.2);
+        let all_same = events.iter().all(|(time, fault, _)| *fault == events[0].1 && (time - events[0].0).abs() < 0.2);
         let to_label = |(time, fault, system): &(f64, &str, &str)| (*time, format!("{fault} ({system})"));
         chart.events = match all_same {
-            true => {
-                events.first().map(|(time, fault, _)| (*time, (*fault).to_string())).into_iter().collect()
-            }
+            true => events.first().map(|(time, fault, _)| (*time, (*fault).to_string())).into_iter().collect(),
             false => events.iter().map(to_label).collect(),
         };
         // Skip steady closed-loop workloads, for which the tables suffice.
@@ -368,10 +341,7 @@ mod tests {
         let names: Vec<&str> = plots.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(
             names,
-            [
-                "latency-against-load-each-row-s-p99-at-its-rate.svg",
-                "over-time-failover-kill-first-round.svg"
-            ]
+            ["latency-against-load-each-row-s-p99-at-its-rate.svg", "over-time-failover-kill-first-round.svg"]
         );
         assert_eq!(plots[1].1.matches("class=\"event\">kill</text>").count(), 1, "{}", plots[1].1);
     }

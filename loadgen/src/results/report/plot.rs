@@ -15,8 +15,7 @@ const LEGEND_ROW: f64 = 17.0;
 /// The CSS for both inline and standalone plots.
 pub const STYLE: &str = "svg{background:#fafafa}svg text{font:12px sans-serif;fill:#333}.grid{stroke:#e2e2e2}\
 line.event{stroke:#b00;stroke-dasharray:4 3}svg text.event{fill:#b00}svg text.title{font-weight:600}";
-const COLOURS: [&str; 8] =
-    ["#1b6ca8", "#c8553d", "#3a7d44", "#8e5ea2", "#b8860b", "#4d4d4d", "#d16ba5", "#17a2a2"];
+const COLOURS: [&str; 8] = ["#1b6ca8", "#c8553d", "#3a7d44", "#8e5ea2", "#b8860b", "#4d4d4d", "#d16ba5", "#17a2a2"];
 
 pub fn colour(index: usize) -> &'static str {
     COLOURS[index % COLOURS.len()]
@@ -62,9 +61,7 @@ impl Chart {
     pub fn svg(&self) -> Option<String> {
         let Drawing { body, height } = self.draw(WIDTH, HEIGHT)?;
         let label = escape(&format!("{} against {}", self.y.0, self.x.0));
-        Some(format!(
-            "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{label}\">\n{body}</svg>\n"
-        ))
+        Some(format!("<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{label}\">\n{body}</svg>\n"))
     }
 
     /// Draws the chart. The legend goes below it, so the drawing is taller than `height`.
@@ -88,12 +85,9 @@ impl Chart {
             );
         }
         for line in &self.lines {
-            let points: Vec<_> =
-                line.points.iter().map(|point| (x.position(point.0), y.position(point.1))).collect();
+            let points: Vec<_> = line.points.iter().map(|point| (x.position(point.0), y.position(point.1))).collect();
             line.stroke(&points, &mut body);
-            if line.line_style == LineStyle::Points
-                || (line.line_style != LineStyle::Faint && points.len() < 24)
-            {
+            if line.line_style == LineStyle::Points || (line.line_style != LineStyle::Faint && points.len() < 24) {
                 points.iter().for_each(|point| line.dot(*point, &mut body));
             }
         }
@@ -113,13 +107,8 @@ impl Chart {
             if line.line_style == LineStyle::Points {
                 line.dot((left + 10.0, top + 6.0), svg);
             }
-            let _ = writeln!(
-                svg,
-                "<text x=\"{:.1}\" y=\"{:.1}\">{}</text>",
-                left + 25.0,
-                top + 10.0,
-                escape(&line.name)
-            );
+            let _ =
+                writeln!(svg, "<text x=\"{:.1}\" y=\"{:.1}\">{}</text>", left + 25.0, top + 10.0, escape(&line.name));
             left += length;
         }
         top + LEGEND_ROW
@@ -136,14 +125,12 @@ impl Line {
         };
         let coordinates: Vec<String> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let (colour, coordinates) = (self.colour, coordinates.join(" "));
-        let _ =
-            writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" {style} points=\"{coordinates}\"/>");
+        let _ = writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" {style} points=\"{coordinates}\"/>");
     }
 
     fn dot(&self, (x, y): (f64, f64), svg: &mut String) {
         let radius = if self.line_style == LineStyle::Points { 5 } else { 3 };
-        let _ =
-            writeln!(svg, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"{radius}\" fill=\"{}\"/>", self.colour);
+        let _ = writeln!(svg, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"{radius}\" fill=\"{}\"/>", self.colour);
     }
 }
 
@@ -201,12 +188,7 @@ mod tests {
         };
         assert!(chart.svg().is_none());
         let points = vec![(0.0, 1.0), (1.0, 2.0)];
-        chart.lines.push(Line {
-            name: "a<b".into(),
-            colour: colour(0),
-            points,
-            line_style: LineStyle::Solid,
-        });
+        chart.lines.push(Line { name: "a<b".into(), colour: colour(0), points, line_style: LineStyle::Solid });
         let svg = chart.svg().expect("drawn");
         assert!(svg.contains("<polyline") && svg.contains("a&lt;b"), "{svg}");
         let file = standalone_svg(&svg, "a & b");

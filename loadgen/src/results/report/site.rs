@@ -53,9 +53,8 @@ fn folder_name(path: &Path) -> String {
 /// Selects the chart to feature for a topic: the newest representative chart, or else the newest chart. The measured values do
 /// not affect the choice.
 fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Figure)> {
-    let candidates = || {
-        sections.iter().rev().flat_map(|section| section.figures(topic).map(move |figure| (section, figure)))
-    };
+    let candidates =
+        || sections.iter().rev().flat_map(|section| section.figures(topic).map(move |figure| (section, figure)));
     candidates().find(|(_, figure)| figure.is_representative).or_else(|| candidates().next())
 }
 
@@ -115,8 +114,7 @@ fn copy_raw_files(
         return Ok(());
     }
     let rows = section.figures.iter().flat_map(|figure| &figure.rows);
-    let chart_files: BTreeSet<&str> =
-        rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
+    let chart_files: BTreeSet<&str> = rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
     let metadata = section.metadata_files().map(|file| (file, section.path.join(file)));
     for (file, source) in chart_files.into_iter().map(|file| (file, locate(file))).chain(metadata) {
         let bytes = fs::read(&source).map_err(|error| format!("{}: {error}", source.display()))?;

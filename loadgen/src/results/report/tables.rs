@@ -48,9 +48,7 @@ const COLUMNS: [(&str, &str, f64); 34] = [
 pub fn readme(folder: &ResultsFolder) -> String {
     let series = &folder.series;
     let mut text = format!("# {}\n\n", series.title);
-    for paragraph in
-        [series.about.as_str(), &describe_machine(&folder.env), &format_versions(&folder.versions)]
-    {
+    for paragraph in [series.about.as_str(), &describe_machine(&folder.env), &format_versions(&folder.versions)] {
         if !paragraph.is_empty() {
             let _ = writeln!(text, "{paragraph}\n");
         }
@@ -76,7 +74,9 @@ pub fn readme(folder: &ResultsFolder) -> String {
     text.push_str("## Rows\n\n");
     text.push_str(LEGEND);
     if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_BEHIND)) {
-        text.push_str("Mark `b`: an open loop whose servers did less than it asked for; latencies are of a queue that grows.\n");
+        text.push_str(
+            "Mark `b`: an open loop whose servers did less than it asked for; latencies are of a queue that grows.\n",
+        );
     }
     if folder.cells.iter().any(|cell| cell.rounds().any(|run| run.result["stolen_percent"].is_number())) {
         text.push_str(STEAL_NOTE);
@@ -96,12 +96,7 @@ pub fn readme(folder: &ResultsFolder) -> String {
         text.push_str(&format_table(&cells));
         for cell in cells {
             for (round, last_line) in &cell.failed_rounds {
-                let _ = writeln!(
-                    text,
-                    "\n{}, round {round}: failed, `{}`.",
-                    cell.system,
-                    last_line.replace('`', "'")
-                );
+                let _ = writeln!(text, "\n{}, round {round}: failed, `{}`.", cell.system, last_line.replace('`', "'"));
             }
         }
     }
@@ -136,15 +131,12 @@ const FLAG_BEHIND: char = 'b';
 /// Returns the one-character warning flags that apply to any round of a cell.
 pub fn cell_flags(cell: &Cell) -> String {
     let any_round = |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
-    let has_entries = |field: &'static str| {
-        move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty())
-    };
+    let has_entries =
+        |field: &'static str| move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty());
     // The ceiling is measured once for a series; every round is compared with it.
     let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
     let is_client_bound = ceiling.is_some_and(|ceiling| {
-        cell.metric_values("ops_per_s")
-            .iter()
-            .any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
+        cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
     });
     let mut flags = String::new();
     for (flag, is_set) in [
@@ -279,11 +271,8 @@ pub fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
 
 /// Formats a table of the claims whose workloads were measured in this folder.
 pub fn claims_table(folder: &ResultsFolder) -> String {
-    let mut text =
-        "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
-    for claim in
-        folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some())
-    {
+    let mut text = "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
+    for claim in folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some()) {
         let outcome = evaluate_claim(folder, claim);
         let _ = writeln!(
             text,
@@ -320,24 +309,14 @@ pub fn format_target(claim: &Claim) -> String {
 }
 
 fn format_ratio(summary: Summary) -> String {
-    format!(
-        "{} ({} to {})",
-        format_number(summary.median),
-        format_number(summary.min),
-        format_number(summary.max)
-    )
+    format!("{} ({} to {})", format_number(summary.median), format_number(summary.min), format_number(summary.max))
 }
 
 pub fn format_summary(summary: Summary) -> String {
     if summary.min == summary.max {
         format_number(summary.median)
     } else {
-        format!(
-            "{} ({}-{})",
-            format_number(summary.median),
-            format_number(summary.min),
-            format_number(summary.max)
-        )
+        format!("{} ({}-{})", format_number(summary.median), format_number(summary.min), format_number(summary.max))
     }
 }
 
@@ -348,8 +327,7 @@ pub fn format_number(value: f64) -> String {
         let digits = format!("{value:.0}");
         let mut text = String::new();
         for (index, digit) in digits.chars().enumerate() {
-            if index > 0 && digit.is_ascii_digit() && (digits.len() - index) % 3 == 0 && !text.ends_with('-')
-            {
+            if index > 0 && digit.is_ascii_digit() && (digits.len() - index) % 3 == 0 && !text.ends_with('-') {
                 text.push(',');
             }
             text.push(digit);
@@ -402,8 +380,7 @@ fn format_versions(versions: &Value) -> String {
     let format_entry = |(name, value): (&String, &Value)| match value {
         Value::String(version) => Some(format!("{name} {version}")),
         Value::Object(fields) => {
-            let runtime =
-                fields.get("runtime").and_then(Value::as_str).map(|runtime| format!(" ({runtime})"));
+            let runtime = fields.get("runtime").and_then(Value::as_str).map(|runtime| format!(" ({runtime})"));
             Some(format!("{name} {}{}", fields.get("version")?.as_str()?, runtime.unwrap_or_default()))
         }
         _ => None,
@@ -492,14 +469,9 @@ mod tests {
 
     #[test]
     fn numbers_keep_three_digits() {
-        for (value, text) in [
-            (1_234_567.0, "1,234,567"),
-            (999.4, "999"),
-            (12.34, "12.3"),
-            (1.5, "1.50"),
-            (0.0833, "0.083"),
-            (3.0, "3"),
-        ] {
+        for (value, text) in
+            [(1_234_567.0, "1,234,567"), (999.4, "999"), (12.34, "12.3"), (1.5, "1.50"), (0.0833, "0.083"), (3.0, "3")]
+        {
             assert_eq!(format_number(value), text);
         }
     }

@@ -49,10 +49,7 @@ impl<T> AgentConnection<T> {
     }
 
     /// Takes the next complete response from `input` and returns it with its request's context.
-    pub fn next_response<'a>(
-        &mut self,
-        input: &mut &'a [u8],
-    ) -> Result<Option<(T, Response<'a>)>, DecodeError> {
+    pub fn next_response<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(T, Response<'a>)>, DecodeError> {
         while let Some(response) = take_response(input, BODY_MAX)? {
             if self.ready {
                 let unexpected_reply = || DecodeError("an unexpected response".into());

@@ -9,8 +9,8 @@ use crate::wire::access::SecurityConfig;
 use crate::wire::grpc::grpc_status;
 use crate::wire::headers::{HeaderEncoder, HeaderField};
 use crate::wire::http2::{
-    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
-    put_window_update, setting,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings, put_window_update,
+    setting,
 };
 use crate::wire::protobuf::{Value, fields, put_field};
 use crate::wire::{DecodeError, codes};
@@ -70,11 +70,8 @@ impl GrpcConnection {
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
         *self = GrpcConnection::new(&self.access, self.max_message_len);
         out.extend_from_slice(PREFACE);
-        let settings = [
-            (setting::HEADER_TABLE_SIZE, 0),
-            (setting::ENABLE_PUSH, 0),
-            (setting::INITIAL_WINDOW_SIZE, WINDOW_MAX),
-        ];
+        let settings =
+            [(setting::HEADER_TABLE_SIZE, 0), (setting::ENABLE_PUSH, 0), (setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)];
         put_settings(out, &settings);
         put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
     }
@@ -142,11 +139,7 @@ impl GrpcConnection {
         Ok(None)
     }
 
-    fn on_frame<'a>(
-        &mut self,
-        frame: &Frame<'a>,
-        out: &mut Vec<u8>,
-    ) -> Result<Option<StreamEvent<'a>>, DecodeError> {
+    fn on_frame<'a>(&mut self, frame: &Frame<'a>, out: &mut Vec<u8>) -> Result<Option<StreamEvent<'a>>, DecodeError> {
         let continuation_error = || DecodeError("header blocks in several frames are not understood".into());
         match frame.kind {
             frame::DATA => {
@@ -156,9 +149,7 @@ impl GrpcConnection {
                     self.received_bytes = 0;
                 }
                 match &mut self.auth_call {
-                    Some((stream, token)) if *stream == frame.stream => {
-                        token.extend_from_slice(frame.content()?)
-                    }
+                    Some((stream, token)) if *stream == frame.stream => token.extend_from_slice(frame.content()?),
                     _ => return Ok(Some(StreamEvent::Data(frame.stream, frame.content()?))),
                 }
             }
@@ -185,10 +176,7 @@ impl GrpcConnection {
             }
             frame::GOAWAY => {
                 let text = String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default()).into_owned();
-                return Err(DecodeError(format!(
-                    "the server ends the connection, code {} {text}",
-                    frame.read_u32(4)?
-                )));
+                return Err(DecodeError(format!("the server ends the connection, code {} {text}", frame.read_u32(4)?)));
             }
             frame::WINDOW_UPDATE if frame.stream == 0 => {
                 self.send_window += i64::from(frame.read_u32(0)?);

@@ -102,24 +102,18 @@ fn response_completes_with_its_revision() {
 
 #[test]
 fn wrong_protocol_is_rejected_with_a_reason() {
-    let error =
-        driver().decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
+    let error = driver().decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
     assert!(error.0.contains("not HTTP/2"), "{error}");
 }
 
 #[test]
 fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
-    let spec = RequestSpec {
-        records_history: false,
-        seen_revisions: (0..3).map(AtomicU64::new).collect(),
-        ..spec()
-    };
+    let spec = RequestSpec { records_history: false, seen_revisions: (0..3).map(AtomicU64::new).collect(), ..spec() };
     let mut etcd = connected_driver(spec);
     let (mut out, mut completions) = (Vec::new(), Vec::new());
     etcd.encode(&Op { kind: OpKind::CompareAndSwap, key: 2, stamp: 9 }, 1, &mut out);
-    let has_revision = |out: &[u8], revision: u8| {
-        out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat())
-    };
+    let has_revision =
+        |out: &[u8], revision: u8| out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat());
     assert!(has_revision(&out, 2), "{out:?}");
     // A failed transaction at revision 20, whose range response has one record with mod revision 9.
     let failed = [0, 0, 0, 0, 12, 0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];

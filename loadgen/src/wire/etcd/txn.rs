@@ -12,13 +12,7 @@ pub enum ExpectedRevision {
 
 /// Encodes a transaction that runs `on_success` if the key has the `expected` revision, and otherwise `on_failure`. Build both
 /// with `encode_op`.
-pub fn encode_cas(
-    message: &mut Vec<u8>,
-    key: &[u8],
-    expected: ExpectedRevision,
-    on_success: &[u8],
-    on_failure: &[u8],
-) {
+pub fn encode_cas(message: &mut Vec<u8>, key: &[u8], expected: ExpectedRevision, on_success: &[u8], on_failure: &[u8]) {
     let (target, field, revision) = match expected {
         ExpectedRevision::Created(revision) => (1, 5, revision),
         ExpectedRevision::Modified(revision) => (2, 6, revision),

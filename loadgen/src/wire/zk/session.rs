@@ -49,15 +49,7 @@ pub struct Reply<'a> {
 impl Session {
     pub fn new(access: &SecurityConfig, timeout_ms: i32) -> Session {
         let access = access.clone();
-        Session {
-            access,
-            timeout_ms,
-            id: 0,
-            password: [0; 16],
-            last_zxid: 0,
-            is_handshake_done: false,
-            ready: false,
-        }
+        Session { access, timeout_ms, id: 0, password: [0; 16], last_zxid: 0, is_handshake_done: false, ready: false }
     }
 
     /// Writes the connect request of a new connection. It resumes the session, if there is one.
@@ -153,8 +145,7 @@ fn put_auth(out: &mut Vec<u8>, access: &SecurityConfig) {
 /// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user if there is one, and otherwise
 /// everyone.
 pub fn put_acl(out: &mut Vec<u8>, access: &SecurityConfig, flags: i32) {
-    let (scheme, id): (&[u8], &[u8]) =
-        if access.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
+    let (scheme, id): (&[u8], &[u8]) = if access.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
     put_i32(out, 1);
     put_i32(out, 31);
     put_bytes(out, scheme);

@@ -265,9 +265,7 @@ mod tests {
                 actual.sort();
                 let mut expected: Vec<_> = list
                     .iter()
-                    .filter(|(_, start, end, _)| {
-                        *start <= probe && end.as_ref().is_none_or(|end| probe < *end)
-                    })
+                    .filter(|(_, start, end, _)| *start <= probe && end.as_ref().is_none_or(|end| probe < *end))
                     .map(|(handle, _, _, value)| (*handle, *value))
                     .collect();
                 expected.sort();

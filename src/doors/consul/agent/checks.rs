@@ -88,12 +88,7 @@ impl CheckRegistration<'_> {
 }
 
 /// Rejects check types that this server does not run for the host.
-fn require_supported_kind(
-    kind: &str,
-    request: &Request,
-    context: &Context<'_>,
-    host: &Host,
-) -> Result<(), ApiError> {
+fn require_supported_kind(kind: &str, request: &Request, context: &Context<'_>, host: &Host) -> Result<(), ApiError> {
     let error = match kind {
         "docker" => {
             "Docker checks are not supported, because servers probe hosts remotely; use an HTTP, TCP, UDP or gRPC check"
@@ -163,19 +158,13 @@ fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Check<'a
     let id = String::from_utf8_lossy(request.key());
     let check = state.check(&host.name, &id).filter(|check| check.id != SERF_CHECK_ID);
     check.ok_or_else(|| {
-        let text =
-            format!("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.");
+        let text = format!("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.");
         ApiError::new(404, text)
     })
 }
 
 /// Requires write permission on the check's service, or on the node for a node check.
-fn require_write(
-    check: &Check<'_>,
-    context: &Context<'_>,
-    host: &Host,
-    state: &State,
-) -> Result<(), ApiError> {
+fn require_write(check: &Check<'_>, context: &Context<'_>, host: &Host, state: &State) -> Result<(), ApiError> {
     match state.service(&host.name, check.service) {
         Some(service) => context.require(Resource::Service, Access::ToWrite, service.name),
         None => context.require(Resource::Node, Access::ToWrite, &host.name),
@@ -219,9 +208,7 @@ fn update_ttl_check(
     let check = Check { id: old.id, status, output: &output, ..Check::default() };
     ops.push(&Op::CheckStatus(&host.name, check));
     match state.check_ttl_timer(&host.name, old.id) {
-        Some(timer) if (old.status, old.output) == (status, &output) => {
-            Ok(WritePlan::reset_timer(request, timer))
-        }
+        Some(timer) if (old.status, old.output) == (status, &output) => Ok(WritePlan::reset_timer(request, timer)),
         _ => Ok(WritePlan::Commit(respond_empty)),
     }
 }
@@ -259,11 +246,8 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     reply.list_enclosed(request, filter_fields::CHECK, &source, (b"{", b"}"), |rows, _, record| {
         let Some(check) = Check::open(record).filter(|check| check.id != SERF_CHECK_ID) else { return };
         let service = state.service(&host.name, check.service).unwrap_or_default();
-        let (resource, name) = if service.name.is_empty() {
-            (Resource::Node, &*host.name)
-        } else {
-            (Resource::Service, service.name)
-        };
+        let (resource, name) =
+            if service.name.is_empty() { (Resource::Node, &*host.name) } else { (Resource::Service, service.name) };
         if context.can_read(resource, name) {
             rows.add_named(check.id, |out| {
                 put_check(out, &host.name, &Check { create: 0, modify: 0, ..check }, &service)

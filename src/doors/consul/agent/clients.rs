@@ -47,10 +47,7 @@ pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &
     // A timer reset never reaches the realm's permission check, so check here.
     context.require(Resource::Node, Access::ToWrite, state.stored_name(name))?;
     if state.server_timer(name).is_some() {
-        return Err(ApiError::new(
-            409,
-            format!("{name} is the name of a server; give the agent another node_name"),
-        ));
+        return Err(ApiError::new(409, format!("{name} is the name of a server; give the agent another node_name")));
     }
     let meta = schema::get(&object, "Meta").as_object().cloned().unwrap_or_default();
     if let Some(error) = validate_meta(&meta).or_else(|| schema::node_body(&object).err()) {

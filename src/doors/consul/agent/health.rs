@@ -26,9 +26,7 @@ enum Health {
 impl Health {
     fn from_check(check: &Check<'_>) -> Health {
         match check.status {
-            _ if check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE) => {
-                Health::Maintenance
-            }
+            _ if check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE) => Health::Maintenance,
             "passing" => Health::Passing,
             "warning" => Health::Warning,
             _ => Health::Critical,
@@ -45,19 +43,12 @@ impl Health {
 }
 
 /// The checks of a service and its node, except `serfHealth`.
-fn service_checks<'a>(
-    state: &'a State,
-    node: &str,
-    service: &str,
-) -> impl Iterator<Item = Check<'a>> + use<'a> {
+fn service_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
     health::instance_checks(state, node, service).filter(|check| check.id != SERF_CHECK_ID)
 }
 
 fn aggregated_health(state: &State, node: &str, service: &str) -> Health {
-    service_checks(state, node, service)
-        .map(|check| Health::from_check(&check))
-        .max()
-        .unwrap_or(Health::Passing)
+    service_checks(state, node, service).map(|check| Health::from_check(&check)).max().unwrap_or(Health::Passing)
 }
 
 fn wants_text(request: &Request) -> bool {
@@ -123,13 +114,7 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
     Ok(Progress::Done)
 }
 
-fn put_service_health(
-    out: &mut Vec<u8>,
-    context: &Context<'_>,
-    state: &State,
-    node: &str,
-    service: &Service<'_>,
-) {
+fn put_service_health(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, service: &Service<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("AggregatedStatus", aggregated_health(state, node, service.id).name());
     services::put_agent_service(object.field("Service"), context, service, "");
@@ -137,13 +122,7 @@ fn put_service_health(
         object.field("Checks"),
         health::limit_checks(node, service, service_checks(state, node, service.id)),
         |out, check| {
-            put_check(
-                out,
-                node,
-                &check,
-                if check.service.is_empty() { "" } else { service.name },
-                service.tags,
-            );
+            put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
         },
     );
     object.end();

@@ -56,15 +56,14 @@ impl Registration {
         let check_specs: Vec<_> =
             std::iter::once(single_check).chain(check_list).filter_map(checks::non_empty).collect();
         if check_specs.len() > CHECKS_MAX {
-            let text = format!(
-                "a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register"
-            );
+            let text =
+                format!("a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register");
             return Err(ApiError::new(413, text));
         }
         let mut checks = Vec::new();
         for (index, check) in check_specs.iter().enumerate() {
-            let definition = CheckDefinition::parse(check)
-                .map_err(|error| bad_request(format!("Invalid check: {error}")))?;
+            let definition =
+                CheckDefinition::parse(check).map_err(|error| bad_request(format!("Invalid check: {error}")))?;
             let text = |name| schema::text(check, name).map_err(decode_error);
             if !text("Status")?.is_empty() && !is_valid_status(text("Status")?) {
                 return Err(bad_request("Status for checks must 'passing', 'warning', 'critical'".into()));
@@ -134,8 +133,7 @@ fn validate_and_complete(service: &mut Map<String, Value>) -> Result<(), String>
         for name in ["Passing", "Warning"] {
             let weight = schema::get(weights, name).as_i64();
             if weight.is_some_and(|weight| weight < i64::from(name == "Passing")) {
-                let requirement =
-                    if name == "Passing" { "greater than 0" } else { "greater than or equal to 0" };
+                let requirement = if name == "Passing" { "greater than 0" } else { "greater than or equal to 0" };
                 return Err(format!("Invalid Weights: {name} must be {requirement}"));
             }
         }
@@ -148,8 +146,7 @@ fn validate_and_complete(service: &mut Map<String, Value>) -> Result<(), String>
     if address.is_unspecified() {
         return Err("Invalid service address".into());
     }
-    let mut tagged_addresses =
-        schema::get(service, "TaggedAddresses").as_object().cloned().unwrap_or_default();
+    let mut tagged_addresses = schema::get(service, "TaggedAddresses").as_object().cloned().unwrap_or_default();
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
     for net in ["lan", "wan"] {
         let entry = json!({"Address": address.to_string(), "Port": schema::get(service, "Port")});
@@ -184,8 +181,7 @@ fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<
     let id = String::from_utf8_lossy(request.key());
     let service = state.service(&host.name, &id).filter(|service| service.id != SERVER_SERVICE);
     service.ok_or_else(|| {
-        let text =
-            format!("Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name.");
+        let text = format!("Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name.");
         ApiError::new(404, text)
     })
 }
@@ -231,10 +227,10 @@ fn set_maintenance(
             );
             let reason = request.param("reason").filter(|reason| !reason.is_empty());
             let name = if service.is_empty() { "Node Maintenance Mode" } else { "Service Maintenance Mode" };
-            let check_json = json!({"Name": name, "Notes": reason.unwrap_or(default_reason.into()), "Type": "maintenance"});
-            let body =
-                schema::normalize(schema::CHECK, check_json.as_object().expect("the value is an object"))
-                    .map_err(decode_error)?;
+            let check_json =
+                json!({"Name": name, "Notes": reason.unwrap_or(default_reason.into()), "Type": "maintenance"});
+            let body = schema::normalize(schema::CHECK, check_json.as_object().expect("the value is an object"))
+                .map_err(decode_error)?;
             host.register(ops);
             ops.push(&Op::Check(Verb::Set, &host.name, Check { body: &body, ..check }));
         }
@@ -252,12 +248,7 @@ pub fn maintenance(request: &Request, context: &Context<'_>, state: &State, ops:
     Ok(WritePlan::Commit(respond_empty))
 }
 
-pub fn node_maintenance(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    ops: &mut Ops,
-) -> WriteResult {
+pub fn node_maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     set_maintenance(request, &context.agent_host(request, state)?, state, "", ops)?;
     Ok(WritePlan::Commit(respond_empty))
 }
@@ -274,12 +265,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
 }
 
 /// Returns one service. With `?hash`, blocks until the service's content hash differs.
-pub fn read_service(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn read_service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let id = String::from_utf8_lossy(request.key());
     let Some(service) = state.service(&host.name, &id) else {

@@ -32,8 +32,7 @@ fn find_size_bytes(text: &str, name: &str) -> u64 {
 
 pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let memory = read_file(context, "/proc/meminfo");
-    let [total, available, free] =
-        ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&memory, name));
+    let [total, available, free] = ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&memory, name));
     let used = total.saturating_sub(available);
     let processors: Vec<Value> = read_file(context, "/proc/cpuinfo")
         .split("\n\n")
@@ -90,12 +89,7 @@ fn sample(name: &str, histogram: &SharedHistogram) -> Value {
 const INTERVAL: Nanos = Nanos(10_000_000_000);
 
 /// Sends the metrics once per interval until the client disconnects.
-pub fn stream_metrics(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
+pub fn stream_metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     ready!(metrics(request, context, state, reply)?);
     reply.body.push(b'\n');
     Ok(Progress::Repeat(INTERVAL))
@@ -124,8 +118,7 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
     ];
     let metrics = context.config.metrics.get();
     let samples = metrics.map(|metrics| {
-        [sample("raft.commitTime", &metrics.disk_latency), sample("raft.fsm.apply", &metrics.apply_latency)]
-            .to_vec()
+        [sample("raft.commitTime", &metrics.disk_latency), sample("raft.fsm.apply", &metrics.apply_latency)].to_vec()
     });
     let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
     let interval = INTERVAL.0 / 1_000_000;

@@ -56,9 +56,7 @@ pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
         let string = value.as_str().unwrap_or_default();
         match &**name {
             "Hash" => put_raw(out, &STANDARD.decode(string).unwrap_or_default()),
-            "CreateTime" | "ExpirationTime" => {
-                put_raw(out, &encode_go_time(date::parse(string).unwrap_or(0)))
-            }
+            "CreateTime" | "ExpirationTime" => put_raw(out, &encode_go_time(date::parse(string).unwrap_or(0))),
             "MaxTokenTTL" => put_json(out, &schema::parse_duration(value).unwrap_or_default().0.into()),
             _ => put_json(out, value),
         }
@@ -84,12 +82,8 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
             (schema::POLICY, string_field(&object, "Name"), Ok(Vec::new()))
         }
-        AclKind::Policy => {
-            (schema::POLICY, string_field(&object, "Name"), compile(string_field(&object, "Rules")))
-        }
-        AclKind::Role => {
-            (schema::ROLE, string_field(&object, "Name"), identity_rules(fields, "role", datacenter))
-        }
+        AclKind::Policy => (schema::POLICY, string_field(&object, "Name"), compile(string_field(&object, "Rules"))),
+        AclKind::Role => (schema::ROLE, string_field(&object, "Name"), identity_rules(fields, "role", datacenter)),
         AclKind::Token => {
             (schema::TOKEN, string_field(&object, "SecretID"), identity_rules(fields, "token", datacenter))
         }
@@ -107,15 +101,7 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         Verb::Cas,
         kind,
         id,
-        Grant {
-            name,
-            rules: &rules,
-            policies: &policies,
-            roles: &roles,
-            expires_ms,
-            body: &body,
-            ..Grant::default()
-        },
+        Grant { name, rules: &rules, policies: &policies, roles: &roles, expires_ms, body: &body, ..Grant::default() },
     ));
     Some(())
 }

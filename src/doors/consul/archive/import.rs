@@ -39,12 +39,7 @@ pub struct Importer {
 }
 
 impl Importer {
-    pub fn new(
-        datacenter: &str,
-        servers: Vec<String>,
-        servers_registered: bool,
-        with_sessions: bool,
-    ) -> Importer {
+    pub fn new(datacenter: &str, servers: Vec<String>, servers_registered: bool, with_sessions: bool) -> Importer {
         Importer {
             ops: Ops::without_header(),
             datacenter: datacenter.into(),
@@ -127,8 +122,7 @@ impl Importer {
         self.set_indexes(number("CreateIndex"), number("ModifyIndex"));
         // Acquiring the lock increments `LockIndex` again.
         let lock_index = lock_index - u64::from(session.is_some() && lock_index > 0);
-        let entry =
-            Entry { flags, lock_index, session, value: value.get("Value").as_bytes(), ..Entry::default() };
+        let entry = Entry { flags, lock_index, session, value: value.get("Value").as_bytes(), ..Entry::default() };
         let verb = if session.is_some() { Verb::Lock } else { Verb::Set };
         self.ops.push(&Op::Key(verb, value.get("Key").as_bytes(), entry));
         true
@@ -142,10 +136,8 @@ impl Importer {
                 let (Some(id), Some(object)) = (id, value.as_object()) else { return false };
                 self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
                 let ops = &mut self.ops;
-                with_session(object, string_field(&value, "Node"), |session| {
-                    ops.push(&Op::CreateSession(id, session))
-                })
-                .is_ok()
+                with_session(object, string_field(&value, "Node"), |session| ops.push(&Op::CreateSession(id, session)))
+                    .is_ok()
             }
             COORDINATES => {
                 let items = value.as_array_mut().map(std::mem::take).unwrap_or_default();
@@ -160,15 +152,11 @@ impl Importer {
                     return false;
                 }
                 self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
-                value
-                    .as_object()
-                    .is_some_and(|query| put_definition(query, Verb::Set, &id, &mut self.ops).is_ok())
+                value.as_object().is_some_and(|query| put_definition(query, Verb::Set, &id, &mut self.ops).is_ok())
             }
             AUTOPILOT => {
-                let body =
-                    value.as_object().and_then(|items| schema::normalize(schema::AUTOPILOT, items).ok());
-                let setting =
-                    body.as_ref().map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
+                let body = value.as_object().and_then(|items| schema::normalize(schema::AUTOPILOT, items).ok());
+                let setting = body.as_ref().map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
                 setting.map(|setting| self.ops.push(&Op::Autopilot(Verb::Set, setting))).is_some()
             }
             _ => false,
@@ -177,8 +165,7 @@ impl Importer {
 
     /// Converts the registration of a node, a service or a check. A node precedes its services and checks.
     fn import_registration(&mut self, mut value: Json) -> bool {
-        let is_server =
-            self.servers.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
+        let is_server = self.servers.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
         let has_object = |name: &str| value[name].is_object();
         let part = if has_object("Service") {
             "Service"
@@ -191,9 +178,7 @@ impl Importer {
         let (create, modify) = (number_field(record, "CreateIndex"), number_field(record, "ModifyIndex"));
         let is_server_record = match part {
             "Service" => string_field(record, "ID") == SERVER_SERVICE,
-            "Check" => {
-                is_server && self.servers_registered && string_field(record, "CheckID") == SERF_CHECK_ID
-            }
+            "Check" => is_server && self.servers_registered && string_field(record, "CheckID") == SERF_CHECK_ID,
             _ => is_server && self.servers_registered,
         };
         if is_server_record {
@@ -215,13 +200,8 @@ impl Importer {
             object.remove("ID"); // The server has a different id in this cluster.
         }
         self.set_indexes(create, modify);
-        put_registration(
-            std::mem::take::<Map<_, _>>(object),
-            &self.datacenter,
-            Registrant::default(),
-            &mut self.ops,
-        )
-        .is_ok()
+        put_registration(std::mem::take::<Map<_, _>>(object), &self.datacenter, Registrant::default(), &mut self.ops)
+            .is_ok()
     }
 
     /// Clears the id of a former server's node, so that a new server with the same name can take it over.

@@ -60,9 +60,7 @@ impl ArchiveReader {
 
     pub fn feed(&mut self, compressed: &[u8]) -> Result<(), String> {
         for part in compressed.chunks(DECOMPRESS_CHUNK_BYTES) {
-            self.decoder
-                .write_all(part)
-                .map_err(|error| format!("failed to decompress snapshot: {error}"))?;
+            self.decoder.write_all(part).map_err(|error| format!("failed to decompress snapshot: {error}"))?;
             self.buffer.append(self.decoder.get_mut());
             self.parse_buffer()?;
         }
@@ -77,9 +75,7 @@ impl ArchiveReader {
                 None => {
                     let Some((header, tail)) = rest.split_first_chunk::<BLOCK_BYTES>() else { break };
                     rest = tail;
-                    match tar::read_header(header)
-                        .map_err(|error| format!("failed reading snapshot: {error}"))?
-                    {
+                    match tar::read_header(header).map_err(|error| format!("failed reading snapshot: {error}"))? {
                         Some((name, size)) => self.begin_file(name, size)?,
                         None => self.has_ended = true,
                     }
@@ -144,8 +140,7 @@ impl ArchiveReader {
             // The first value is the header with the last index. It has no type byte.
             let kind = if self.has_header { next.split_off_first().copied() } else { Some(u8::MAX) };
             let Some(kind) = kind else { break };
-            let value =
-                Value::take(&mut next).map_err(|error| format!("failed to decode a record: {error}"))?;
+            let value = Value::take(&mut next).map_err(|error| format!("failed to decode a record: {error}"))?;
             let Some(value) = value else { break };
             match std::mem::replace(&mut self.has_header, true) {
                 true => self.importer.import_record(kind, &value),
@@ -169,8 +164,7 @@ impl ArchiveReader {
         let expected_checksums = String::from_utf8_lossy(&self.expected_checksums);
         for name in ["meta.json", "state.bin"] {
             let entry = self.checksums.iter().find(|(file_name, _)| file_name == name);
-            let (_, checksum) =
-                entry.ok_or_else(|| format!("failed to read snapshot file: {name} is missing"))?;
+            let (_, checksum) = entry.ok_or_else(|| format!("failed to read snapshot file: {name} is missing"))?;
             let expected = expected_checksums.lines().find_map(|line| line.strip_suffix(name)).map(str::trim);
             if expected != Some(&**checksum) {
                 return Err(format!("failed checking integrity of snapshot: hash check failed for {name:?}"));

@@ -52,13 +52,7 @@ pub enum RestoreStep {
 }
 
 impl Restore {
-    pub fn new(
-        request: Box<Request>,
-        upload: UploadHead,
-        context: &Context<'_>,
-        state: &State,
-        id: Id,
-    ) -> Restore {
+    pub fn new(request: Box<Request>, upload: UploadHead, context: &Context<'_>, state: &State, id: Id) -> Restore {
         let name = |node| {
             let registered = context.member_node(node, state);
             registered.map_or(default_node_name(node), |node| node.name.into())
@@ -93,8 +87,7 @@ impl Restore {
 
     pub fn next_step(&mut self, rest: &mut &[u8]) -> Result<RestoreStep, String> {
         loop {
-            if let Some(ops) = self.reader.importer.take_chunk(if self.is_complete { 1 } else { SLICE_BYTES })
-            {
+            if let Some(ops) = self.reader.importer.take_chunk(if self.is_complete { 1 } else { SLICE_BYTES }) {
                 return Ok(RestoreStep::Stage(ops));
             }
             if self.is_complete {
@@ -104,8 +97,7 @@ impl Restore {
                 Some(0) => self.finish()?,
                 Some(_) if rest.is_empty() => return Ok(RestoreStep::NeedInput),
                 Some(remaining) => {
-                    let (part, tail) =
-                        rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining as usize));
+                    let (part, tail) = rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining as usize));
                     (*remaining, *rest) = (*remaining - part.len() as u64, tail);
                     self.reader.feed(part)?;
                 }

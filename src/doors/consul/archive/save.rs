@@ -188,9 +188,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
             fields["Check"] = to_json(|out| put_check(out, node.name, &check, &service));
             if let Some(definition) = fields["Check"]["Definition"].as_object_mut() {
                 for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
-                    definition
-                        .entry(name)
-                        .and_modify(|text| *text = parse_duration(text).unwrap_or_default().0.into());
+                    definition.entry(name).and_modify(|text| *text = parse_duration(text).unwrap_or_default().0.into());
                 }
             }
             (REGISTRATION, fields)

@@ -18,12 +18,7 @@ const SERVERS_MAX: usize = 3;
 const TXT_STRING_MAX: usize = 255;
 
 /// Builds the response. `serial` is the zone's serial number, the Unix time in seconds.
-pub fn build_response(
-    question: &Question,
-    result: &LookupResult<'_>,
-    config: &Config,
-    serial: u32,
-) -> Vec<u8> {
+pub fn build_response(question: &Question, result: &LookupResult<'_>, config: &Config, serial: u32) -> Vec<u8> {
     let mut response = ResponseBuilder::new(question);
     let (code, is_authoritative) = match (&question.lookup, result) {
         (Lookup::Rejected(code), _) => (*code, false),
@@ -55,8 +50,7 @@ pub fn cname_target(question: &Question, result: &LookupResult<'_>, config: &Con
     match result {
         LookupResult::Instances { instances, ttl } if rtype != Rtype::SRV => {
             let alias = instances.iter().find(|instance| instance.ip.is_none())?;
-            let has_addresses =
-                instances.iter().any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
+            let has_addresses = instances.iter().any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
             let name = alias.effective_address().parse().ok().filter(|_| !has_addresses)?;
             Some(Alias { name, ttl: *ttl })
         }
@@ -109,8 +103,7 @@ fn put_records(
                 let mut seen = BTreeSet::new();
                 for instance in instances {
                     let Instance { host, address, port, .. } = instance;
-                    if seen.insert((&host.node, address, port)) && !put_srv(response, instance, *ttl, config)
-                    {
+                    if seen.insert((&host.node, address, port)) && !put_srv(response, instance, *ttl, config) {
                         break;
                     }
                 }
@@ -151,9 +144,7 @@ fn put_records(
             for host in hosts.iter().take(SERVERS_MAX) {
                 let server = format!("{}.node.{datacenter}.{domain}", host.node);
                 response.add(|response| {
-                    response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| {
-                        put_name(out, &server)
-                    })?;
+                    response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| put_name(out, &server))?;
                     match host.address.parse() {
                         Ok(ip) => put_address(response, Additional, Owner::Name(&server), *node_ttl, ip),
                         Err(_) => Some(()),
@@ -216,9 +207,7 @@ fn put_alias(response: &mut ResponseBuilder<'_>, alias: &Alias) {
 fn put_addresses(response: &mut ResponseBuilder<'_>, rtype: Rtype, instances: &[&Instance], ttl: u32) {
     let mut seen = BTreeSet::new();
     for ip in instances.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
-        if seen.insert(ip)
-            && !response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip))
-        {
+        if seen.insert(ip) && !response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip)) {
             return;
         }
     }
@@ -252,8 +241,7 @@ fn put_srv(response: &mut ResponseBuilder<'_>, instance: &Instance, ttl: u32, co
 }
 
 fn put_node(response: &mut ResponseBuilder<'_>, rtype: Rtype, host: &Host, ttl: u32) {
-    if let Some(ip) = host.address.parse().ok().filter(|ip| matches_family(*ip, rtype) || rtype == Rtype::ANY)
-    {
+    if let Some(ip) = host.address.parse().ok().filter(|ip| matches_family(*ip, rtype) || rtype == Rtype::ANY) {
         response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip));
     }
     let section = if matches!(rtype, Rtype::ANY | Rtype::TXT) { Answer } else { Additional };

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos, Rng};
 use quorate_door::{
-    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode,
-    Usage,
+    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode, Usage,
 };
 use quorate_realms::catalog::{QUERY_STATE, State};
 use quorate_state::RealmId;
@@ -46,11 +45,7 @@ impl Question {
     pub fn needs_catalog(&self) -> bool {
         !matches!(
             self.lookup,
-            Lookup::Remote(..)
-                | Lookup::Address(_)
-                | Lookup::NonExistent
-                | Lookup::External
-                | Lookup::Rejected(_)
+            Lookup::Remote(..) | Lookup::Address(_) | Lookup::NonExistent | Lookup::External | Lookup::Rejected(_)
         )
     }
 }
@@ -86,9 +81,7 @@ impl Dns {
     ) -> Option<Vec<u8>> {
         let serial = self.serial();
         let result = match state {
-            Some(state) => {
-                self.resolver.resolve(&question.lookup, state, &self.config, cx.now, &mut self.rng)
-            }
+            Some(state) => self.resolver.resolve(&question.lookup, state, &self.config, cx.now, &mut self.rng),
             None => LookupResult::NotFound,
         };
         if let LookupResult::Instances { instances, .. } = &result {
@@ -115,14 +108,11 @@ impl Dns {
         if config.recursors.is_empty() {
             return Some(build_response(&question, &result, config, serial));
         }
-        let is_external = matches!(
-            (&question.lookup, &result),
-            (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound)
-        );
+        let is_external =
+            matches!((&question.lookup, &result), (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound));
         let alias = cname_target(&question, &result, config).filter(|alias| {
             // Never forward a name in our own domain: the recursor could send the query back here.
-            wants_addresses(question.rtype)
-                && names::parse(&alias.name, question.rtype, config) == Lookup::External
+            wants_addresses(question.rtype) && names::parse(&alias.name, question.rtype, config) == Lookup::External
         });
         if !is_external && alias.is_none() {
             return Some(build_response(&question, &result, config, serial));
@@ -148,9 +138,8 @@ impl Dns {
     fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
         if !self.is_reading && self.state.is_none() && !self.pending.is_empty() {
             self.is_reading = true;
-            sessions.with_door_context(|cx| {
-                cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_STATE))
-            });
+            sessions
+                .with_door_context(|cx| cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_STATE)));
         }
     }
 
@@ -161,8 +150,7 @@ impl Dns {
         {
             let mut length = 0;
             sessions.with_door_context(|cx| {
-                if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), Some(&state))
-                {
+                if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), Some(&state)) {
                     length = response.len();
                     cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&response));
                 }
@@ -182,9 +170,7 @@ impl Dns {
             }
             Err(InvalidQuery::Ignore) => return,
         };
-        if self.config.rate_limit > 0
-            && !self.rate_limiter.allow(cx.now, from.remote.ip(), self.config.rate_limit)
-        {
+        if self.config.rate_limit > 0 && !self.rate_limiter.allow(cx.now, from.remote.ip(), self.config.rate_limit) {
             cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&truncated_response(&question)));
         } else if !question.needs_catalog() {
             if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), None) {
@@ -223,13 +209,8 @@ impl Dns {
 impl Door for Dns {
     type Session = Session;
 
-    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
-        name: "consul-dns",
-        tls: TlsMode::Off,
-        http2: false,
-        dev_port: Some(8600),
-        datagrams: true,
-    }];
+    const LISTENERS: &'static [ListenerSpec] =
+        &[ListenerSpec { name: "consul-dns", tls: TlsMode::Off, http2: false, dev_port: Some(8600), datagrams: true }];
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
         Session::open(cx, from.ip())
@@ -269,16 +250,10 @@ impl Door for Dns {
         Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    fn on_datagrams(
-        &mut self,
-        listener: Listener,
-        datagrams: &Datagrams,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_datagrams(&mut self, listener: Listener, datagrams: &Datagrams, sessions: &mut impl SessionAccess<Session>) {
         if !listener.is_outbound() {
-            sessions.with_door_context(|cx| {
-                datagrams.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes))
-            });
+            sessions
+                .with_door_context(|cx| datagrams.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes)));
             return self.read_state(sessions);
         }
         for (from, bytes) in datagrams.iter() {
@@ -309,12 +284,7 @@ impl Door for Dns {
         }
     }
 
-    fn on_internal_read(
-        &mut self,
-        _: u64,
-        response: ReadResult<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    fn on_internal_read(&mut self, _: u64, response: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
         self.is_reading = false;
         match response {
             ReadResult::CatalogView(state) => self.state = Some(state.clone()),

@@ -87,10 +87,7 @@ impl<'a> ResponseBuilder<'a> {
         let fits = length <= self.bytes_max && usize::from(self.counts[0]) <= self.answers_max;
         if !fits || !is_written {
             self.out.truncate(lengths[0]);
-            self.later_sections
-                .iter_mut()
-                .zip(&lengths[1..])
-                .for_each(|(records, length)| records.truncate(*length));
+            self.later_sections.iter_mut().zip(&lengths[1..]).for_each(|(records, length)| records.truncate(*length));
             self.counts = counts;
         }
         self.is_truncated |= !fits;
@@ -113,9 +110,7 @@ impl<'a> ResponseBuilder<'a> {
         };
         match owner {
             Owner::Question => put_u16(out, POINTER | HEADER_LEN as u16),
-            Owner::Offset(offset) if offset < usize::from(POINTER ^ u16::MAX) => {
-                put_u16(out, POINTER | offset as u16)
-            }
+            Owner::Offset(offset) if offset < usize::from(POINTER ^ u16::MAX) => put_u16(out, POINTER | offset as u16),
             Owner::Offset(_) => return None,
             Owner::Name(name) => put_name(out, name)?,
         }

@@ -12,10 +12,8 @@ use super::types::{Config, Lookup};
 pub const KINDS: [&str; 7] = ["service", "node", "query", "addr", "connect", "virtual", "ingress"];
 
 pub fn parse(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Lookup {
-    let labels: Vec<String> = name
-        .iter_labels()
-        .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
-        .collect();
+    let labels: Vec<String> =
+        name.iter_labels().map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase()).collect();
     let labels = &labels[..labels.len() - 1]; // Drop the root label.
     if let Some(address) = parse_reverse(labels) {
         return Lookup::Reverse(address);

@@ -42,8 +42,7 @@ impl Question {
         if header.qr() {
             return Err(InvalidQuery::Ignore);
         }
-        let (Ok(question), Some((size, edns_record))) = (message.sole_question(), parse_edns(&message))
-        else {
+        let (Ok(question), Some((size, edns_record))) = (message.sole_question(), parse_edns(&message)) else {
             return Err(InvalidQuery::Respond(error_header(head, Rcode::FORMERR)));
         };
         let (rtype, class) = (question.qtype(), question.qclass());
@@ -53,15 +52,7 @@ impl Question {
             Opcode::QUERY => names::parse(&name, rtype, config),
             _ => return Err(InvalidQuery::Respond(error_header(head, Rcode::NOTIMP))),
         };
-        Ok(Question {
-            message,
-            name,
-            rtype,
-            class,
-            udp_size_max: is_datagram.then_some(size),
-            edns_record,
-            lookup,
-        })
+        Ok(Question { message, name, rtype, class, udp_size_max: is_datagram.then_some(size), edns_record, lookup })
     }
 
     pub fn bytes(&self) -> &[u8] {
@@ -101,8 +92,7 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
             rest = tail;
             if head.starts_with(&SUBNET) && echo.len() == OPTIONS_OFFSET {
                 // Family, source prefix, scope prefix, address. Scope 0 means that the answer is valid for all networks.
-                let ([_, _, length, _], address) =
-                    option.split_first_chunk().filter(|_| option.len() <= 20)?;
+                let ([_, _, length, _], address) = option.split_first_chunk().filter(|_| option.len() <= 20)?;
                 echo.extend_from_slice(head);
                 echo.extend_from_slice(&[option[0], option[1], *length, 0]);
                 echo.extend_from_slice(address);

@@ -57,12 +57,9 @@ mod tests {
     #[test]
     fn each_network_has_a_rate_limit_per_second() {
         let mut limiter = RateLimiter::default();
-        let mut allow =
-            |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
+        let mut allow = |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
         assert!(allow(0, "10.0.0.1") && allow(1, "10.0.0.2") && !allow(2, "10.0.0.3"));
-        assert!(
-            allow(3, "10.0.1.1") && allow(4, "fd00::1") && allow(5, "fd00::2") && !allow(6, "fd00:0:0:ff::")
-        );
+        assert!(allow(3, "10.0.1.1") && allow(4, "fd00::1") && allow(5, "fd00::2") && !allow(6, "fd00:0:0:ff::"));
         assert!(allow(7, "fd00:0:0:100::") && !allow(999, "::ffff:10.0.0.1") && allow(1000, "10.0.0.1"));
     }
 }

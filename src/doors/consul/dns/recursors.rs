@@ -56,15 +56,7 @@ impl PendingQuery {
             (None, Destination::Connection(..)) => build_query(&question.name, &question),
             (None, Destination::Datagram(_)) => question.bytes().to_vec(),
         };
-        Box::new(PendingQuery {
-            question,
-            destination,
-            alias,
-            query,
-            failure_count: 0,
-            server: 0,
-            deadline: Nanos(0),
-        })
+        Box::new(PendingQuery { question, destination, alias, query, failure_count: 0, server: 0, deadline: Nanos(0) })
     }
 }
 
@@ -99,13 +91,7 @@ pub struct Recursors {
 impl Recursors {
     pub fn new(secret: &[u8]) -> Recursors {
         let id_key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        Recursors {
-            id_key,
-            id_counter: 0,
-            pending: BTreeMap::new(),
-            deadlines: VecDeque::new(),
-            preferred_server: 0,
-        }
+        Recursors { id_key, id_counter: 0, pending: BTreeMap::new(), deadlines: VecDeque::new(), preferred_server: 0 }
     }
 
     fn generate_id(&mut self) -> u16 {
@@ -155,8 +141,7 @@ impl Recursors {
         let pending = self.pending.get(&id)?;
         let is_match = message.header().qr()
             && servers.get(pending.server) == Some(&from)
-            && message.sole_question().ok()?
-                == Message::from_octets(&pending.query).ok()?.sole_question().ok()?;
+            && message.sole_question().ok()? == Message::from_octets(&pending.query).ok()?.sole_question().ok()?;
         let mut pending = if is_match { self.pending.remove(&id)? } else { return None };
         let is_success = [Rcode::NOERROR, Rcode::NXDOMAIN].contains(&message.header().rcode());
         if is_success {

@@ -22,7 +22,8 @@ const PENDING_MAX: usize = 256;
 pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Option<CallPlan> {
     let (line, body) = match lookup {
         Lookup::Service { name, tag } => {
-            let query = json!({"Service": {"Service": name, "Tags": tag.as_slice(), "OnlyPassing": config.only_passing}});
+            let query =
+                json!({"Service": {"Service": name, "Tags": tag.as_slice(), "OnlyPassing": config.only_passing}});
             (REMOTE_EXECUTE.into(), query.to_string())
         }
         // A slash in the name could redirect the call to another endpoint.
@@ -30,9 +31,7 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
         Lookup::PreparedQuery(name) => {
             (format!("GET /v1/query/{}/execute", percent_encode(name.as_bytes())), String::new())
         }
-        Lookup::Node(name) => {
-            (format!("GET /v1/catalog/node/{}", percent_encode(name.as_bytes())), String::new())
-        }
+        Lookup::Node(name) => (format!("GET /v1/catalog/node/{}", percent_encode(name.as_bytes())), String::new()),
         _ => return None,
     };
     let token = config.token.get();
@@ -74,11 +73,7 @@ impl RemoteResolver {
         config: &Config,
         now: Nanos,
     ) {
-        self.pending.push((
-            config.datacenters.start(calls, "", destination.address(), now),
-            question,
-            destination,
-        ));
+        self.pending.push((config.datacenters.start(calls, "", destination.address(), now), question, destination));
         self.next_poll = now;
     }
 
@@ -87,12 +82,7 @@ impl RemoteResolver {
     }
 
     /// Removes a query whose calls have ended, and returns its response.
-    pub fn pop_finished(
-        &mut self,
-        config: &Config,
-        serial: u32,
-        now: Nanos,
-    ) -> Option<(Destination, Vec<u8>)> {
+    pub fn pop_finished(&mut self, config: &Config, serial: u32, now: Nanos) -> Option<(Destination, Vec<u8>)> {
         let mut next = Nanos::MAX;
         let mut polls = self.pending.iter().map(|(handle, ..)| handle.poll(now)).enumerate();
         let Some((index, response)) =
@@ -118,8 +108,7 @@ fn respond(question: &Question, json: &Value, config: &Config, serial: u32) -> V
     let host = |node: &Value| Host::new(&text(&node["Node"]), &text(&node["Address"]), &node["Meta"]);
     let service = text(&json["Service"]);
     let instance = |row: &Value| {
-        let has_warning =
-            row["Checks"].as_array().into_iter().flatten().any(|check| check["Status"] == "warning");
+        let has_warning = row["Checks"].as_array().into_iter().flatten().any(|check| check["Status"] == "warning");
         Instance::new(host(&row["Node"]), &service, &row["Service"], has_warning)
     };
     let instances: Vec<Instance> = json["Nodes"].as_array().into_iter().flatten().map(instance).collect();

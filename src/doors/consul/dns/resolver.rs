@@ -67,10 +67,8 @@ impl Resolver {
         };
         let mut caller = config.caller;
         if let Some(caller) = &mut caller
-            && let secret = prepared
-                .as_ref()
-                .and_then(PreparedQuery::token)
-                .map_or_else(|| config.token.get(), String::from)
+            && let secret =
+                prepared.as_ref().and_then(PreparedQuery::token).map_or_else(|| config.token.get(), String::from)
             && !secret.is_empty()
         {
             let Some(token) = state.grant_id_by_name(AclKind::Token, &secret) else {
@@ -81,16 +79,14 @@ impl Resolver {
         let Ok(authorizer) = state.authorizer(caller) else { return LookupResult::NotFound };
         let can_read = |node: &str, service: &str| {
             authorizer.allows(Resource::Node, Access::ToRead, node.as_bytes())
-                && (service.is_empty()
-                    || authorizer.allows(Resource::Service, Access::ToRead, service.as_bytes()))
+                && (service.is_empty() || authorizer.allows(Resource::Service, Access::ToRead, service.as_bytes()))
         };
         let is_visible = |instance: &&Instance| can_read(&instance.host.node, &instance.service);
         match lookup {
             Lookup::Service { name, tag } => {
                 let has_tag = |instance: &&Instance| {
-                    tag.as_ref().is_none_or(|tag| {
-                        instance.tags.iter().any(|candidate| candidate.eq_ignore_ascii_case(tag))
-                    })
+                    tag.as_ref()
+                        .is_none_or(|tag| instance.tags.iter().any(|candidate| candidate.eq_ignore_ascii_case(tag)))
                 };
                 let instances = self.instances(name, state, config, now);
                 LookupResult::Instances {
@@ -100,10 +96,7 @@ impl Resolver {
             }
             Lookup::Servers => {
                 let instances = self.instances(SERVER_SERVICE, state, config, now);
-                LookupResult::Servers(shuffled(
-                    instances.iter().filter(is_visible).map(|instance| &instance.host),
-                    rng,
-                ))
+                LookupResult::Servers(shuffled(instances.iter().filter(is_visible).map(|instance| &instance.host), rng))
             }
             Lookup::Node(name) => match state.node(name).filter(|node| can_read(node.name, "")) {
                 Some(node) => LookupResult::Node(build_host(&node)),
@@ -114,10 +107,7 @@ impl Resolver {
                 if let Some(node) = state.node_by_address(&address).filter(|node| can_read(node.name, "")) {
                     return LookupResult::ReverseNode(node.name.into());
                 }
-                match self
-                    .reverse_lookup(&address, state, now)
-                    .filter(|(node, service)| can_read(node, service))
-                {
+                match self.reverse_lookup(&address, state, now).filter(|(node, service)| can_read(node, service)) {
                     Some((_, service)) => LookupResult::ReverseService(service.clone()),
                     None => LookupResult::NotFound,
                 }
@@ -130,11 +120,9 @@ impl Resolver {
                 }
                 _ => LookupResult::NotFound,
             },
-            Lookup::Remote(..)
-            | Lookup::Address(_)
-            | Lookup::NonExistent
-            | Lookup::External
-            | Lookup::Rejected(_) => LookupResult::NotFound,
+            Lookup::Remote(..) | Lookup::Address(_) | Lookup::NonExistent | Lookup::External | Lookup::Rejected(_) => {
+                LookupResult::NotFound
+            }
         }
     }
 
@@ -145,17 +133,14 @@ impl Resolver {
 
     /// The healthy instances of a service.
     fn instances(&mut self, name: &str, state: &State, config: &Config, now: Nanos) -> &[Instance] {
-        let is_healthy = |check: &Check<'_>| {
-            check.status != CRITICAL && !(config.only_passing && check.status != "passing")
-        };
+        let is_healthy =
+            |check: &Check<'_>| check.status != CRITICAL && !(config.only_passing && check.status != "passing");
         get_or_build(&mut self.services, name, now, state.service_index(name), || {
             let (mut scanned, mut last_host) = (0, Host::default());
             let instances = state.instances(name).inspect(|_| scanned += 1);
             (
                 instances
-                    .filter_map(|(node, service)| {
-                        build_instance(state, &node, &service, &mut last_host, is_healthy)
-                    })
+                    .filter_map(|(node, service)| build_instance(state, &node, &service, &mut last_host, is_healthy))
                     .collect(),
                 scanned,
             )
@@ -182,9 +167,8 @@ impl Resolver {
             let (mut scanned, mut last_host) = (0, Host::default());
             let instances = state.instances(prepared.service()).inspect(|_| scanned += 1);
             let matching = instances.filter(|(node, service)| prepared.matches(state, node, service));
-            let results = matching.filter_map(|(node, service)| {
-                build_instance(state, &node, &service, &mut last_host, |_| true)
-            });
+            let results =
+                matching.filter_map(|(node, service)| build_instance(state, &node, &service, &mut last_host, |_| true));
             let mut results: Vec<Instance> = results.collect();
             if let Some(near) = &near {
                 // Nonnegative floats sort like their bit patterns.
@@ -193,8 +177,7 @@ impl Resolver {
             (results, scanned)
         });
         let ttl = parse_duration_or_zero(prepared.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
-        let instances =
-            if near.is_some() { instances.iter().collect() } else { shuffled(instances.iter(), rng) };
+        let instances = if near.is_some() { instances.iter().collect() } else { shuffled(instances.iter(), rng) };
         (instances, ttl.unwrap_or_else(|_| config.service_ttl(prepared.service())))
     }
 
@@ -205,9 +188,7 @@ impl Resolver {
             for (node, service) in state.services() {
                 scanned += 1;
                 if let Some(Value::String(service_address)) = parse_fields(service.body).remove("Address") {
-                    by_address
-                        .entry(service_address)
-                        .or_insert_with(|| (node.name.into(), service.name.into()));
+                    by_address.entry(service_address).or_insert_with(|| (node.name.into(), service.name.into()));
                 }
             }
             self.by_address = Cached {
@@ -250,15 +231,9 @@ fn get_or_build<'a>(
 /// Estimates the memory of these instances.
 fn memory_bytes(instances: &[Instance]) -> usize {
     let strings = instances.iter().flat_map(|instance| {
-        instance.tags.iter().chain([
-            &instance.service,
-            &instance.address,
-            &instance.host.node,
-            &instance.host.address,
-        ])
+        instance.tags.iter().chain([&instance.service, &instance.address, &instance.host.node, &instance.host.address])
     });
-    let hosts =
-        instances.chunk_by(|instance, next| std::sync::Arc::ptr_eq(&instance.host.meta, &next.host.meta));
+    let hosts = instances.chunk_by(|instance, next| std::sync::Arc::ptr_eq(&instance.host.meta, &next.host.meta));
     let meta = hosts.flat_map(|group| group[0].host.meta.iter()).flat_map(|(name, value)| [name, value]);
     strings.chain(meta).map(|text| 2 * size_of::<String>() + text.len()).sum()
 }
@@ -307,8 +282,6 @@ impl Config {
             None => pattern.eq_ignore_ascii_case(name),
         };
         let matching = self.service_ttls.iter().filter(|(pattern, _)| is_match(pattern));
-        matching
-            .max_by_key(|(pattern, _)| (!pattern.ends_with('*'), pattern.len()))
-            .map_or(0, |(_, ttl)| *ttl)
+        matching.max_by_key(|(pattern, _)| (!pattern.ends_with('*'), pattern.len())).map_or(0, |(_, ttl)| *ttl)
     }
 }

@@ -51,13 +51,9 @@ impl quorate_door::Server for Server {
 
     fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
         let ttl = |text: &String| {
-            let parsed =
-                text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
+            let parsed = text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
             parsed.ok_or_else(|| {
-                config_error(
-                    "consul-dns-service-ttl",
-                    format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5"),
-                )
+                config_error("consul-dns-service-ttl", format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5"))
             })
         };
         let recursor = |text: &String| {

@@ -35,11 +35,7 @@ impl Session {
     }
 
     pub fn on_alarm(&mut self, cx: &mut Cx<'_>) {
-        if self.is_busy {
-            cx.set_alarm(cx.now.plus(IDLE_TIMEOUT))
-        } else {
-            cx.close("the connection was idle")
-        }
+        if self.is_busy { cx.set_alarm(cx.now.plus(IDLE_TIMEOUT)) } else { cx.close("the connection was idle") }
     }
 }
 

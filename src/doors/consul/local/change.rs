@@ -51,9 +51,9 @@ impl Change {
                     normalize_check(spec.clone(), spec["CheckID"].as_str().unwrap_or_default(), &id)
                 };
                 let checks = checks.into_iter().map(normalize).collect();
-                let replace_checks = query.split('&').any(|part| {
-                    matches!(part.strip_prefix("replace-existing-checks"), Some("" | "=" | "=true"))
-                });
+                let replace_checks = query
+                    .split('&')
+                    .any(|part| matches!(part.strip_prefix("replace-existing-checks"), Some("" | "=" | "=true")));
                 Change::RegisterService {
                     id,
                     body: without_fields(service, &["Check", "Checks", "Token"]),

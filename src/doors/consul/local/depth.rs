@@ -26,10 +26,9 @@ fn depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
     match depths(registration).all(|(_, depth)| depth <= REGISTRATION_DEPTH_MAX) {
         true => Ok(()),
-        false => Err(ApiError::new(
-            400,
-            format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON"),
-        )),
+        false => {
+            Err(ApiError::new(400, format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON")))
+        }
     }
 }
 

@@ -131,10 +131,8 @@ impl Registry {
     fn put(&mut self, change: Change, new_entry: impl Fn() -> Entry) {
         let checks = match change {
             Change::RegisterService { id, body, checks, replace_checks } => {
-                let is_retained =
-                    |check: &Entry| checks.iter().any(|new| new["CheckID"] == check.text("CheckID"));
-                self.checks
-                    .retain(|_, check| !replace_checks || !check.belongs_to(&id) || is_retained(check));
+                let is_retained = |check: &Entry| checks.iter().any(|new| new["CheckID"] == check.text("CheckID"));
+                self.checks.retain(|_, check| !replace_checks || !check.belongs_to(&id) || is_retained(check));
                 self.services.insert(id.to_ascii_lowercase(), Entry { body, ..new_entry() });
                 checks
             }
@@ -158,8 +156,7 @@ impl Registry {
 
     /// Whether this agent probes the check, so that clients must not set its status.
     pub fn is_probed(&self, id: &str) -> bool {
-        let definition =
-            self.checks.get(&id.to_ascii_lowercase()).map(|check| CheckDefinition::parse(&check.body));
+        let definition = self.checks.get(&id.to_ascii_lowercase()).map(|check| CheckDefinition::parse(&check.body));
         definition.is_some_and(|definition| definition.is_ok_and(|definition| definition.is_probe()))
     }
 
@@ -172,11 +169,9 @@ impl Registry {
         let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
             let tracker = check.watch.get_or_insert_with(|| {
-                let definition =
-                    CheckDefinition::parse(&check.body).unwrap_or_default().registered_by(Registrant {
-                        is_local: true,
-                        client: Some(hash64(check.token.as_bytes())),
-                    });
+                let definition = CheckDefinition::parse(&check.body)
+                    .unwrap_or_default()
+                    .registered_by(Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) });
                 let plan = ProbePlan::parse(&definition.probe, "", "", true);
                 let first_probe_at = now.plus(Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1)));
                 CheckTracker::new(
@@ -191,9 +186,11 @@ impl Registry {
                 self.started += 1;
                 let (number, on_done) = (self.started, on_done.clone());
                 let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-                probes.extend(tracker.start(&self.threads, now, number, policy, move |status, output| {
-                    on_done(number, status, output)
-                }));
+                probes.extend(
+                    tracker.start(&self.threads, now, number, policy, move |status, output| {
+                        on_done(number, status, output)
+                    }),
+                );
             }
         }
         probes
@@ -201,11 +198,9 @@ impl Registry {
 
     /// Records the result of a probe. Returns true if an update must be sent to a server.
     pub fn on_probe_result(&mut self, now: Nanos, number: u64, status: &str, output: &str) -> bool {
-        let is_match = |check: &&mut Entry| {
-            check.watch.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number))
-        };
-        let Some(Entry { watch: Some(tracker), result, is_critical, .. }) =
-            self.checks.values_mut().find(is_match)
+        let is_match =
+            |check: &&mut Entry| check.watch.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number));
+        let Some(Entry { watch: Some(tracker), result, is_critical, .. }) = self.checks.values_mut().find(is_match)
         else {
             return false;
         };
@@ -221,10 +216,10 @@ impl Registry {
         let call = |check: &mut Entry| {
             let (status, output, is_new) = check.result.as_mut()?;
             let body = std::mem::take(is_new).then(|| json!({"Status": status, "Output": output}))?;
-            Some(check.call(
-                format!("/v1/agent/check/update/{}", percent_encode(check.text("CheckID").as_bytes())),
-                body,
-            ))
+            Some(
+                check
+                    .call(format!("/v1/agent/check/update/{}", percent_encode(check.text("CheckID").as_bytes())), body),
+            )
         };
         self.checks.values_mut().filter_map(call).collect()
     }
@@ -246,11 +241,8 @@ impl Registry {
             check.is_critical
                 && CheckDefinition::parse(&check.body).is_ok_and(|definition| definition.deregister_after > 0)
         };
-        let expired = self
-            .checks
-            .values()
-            .filter(has_expired)
-            .map(|check| check.text("ServiceID").to_ascii_lowercase());
+        let expired =
+            self.checks.values().filter(has_expired).map(|check| check.text("ServiceID").to_ascii_lowercase());
         for id in expired.filter(|id| !services.contains_key(id)).collect::<Vec<_>>() {
             self.put(Change::DeregisterService(id), Entry::default);
         }
@@ -268,8 +260,7 @@ impl Registry {
                 service.body.insert("Tags".into(), tags);
             }
             let local: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
-            let is_intact =
-                catalog_row.is_some() && (service.listed.is_none() || service.listed == catalog_row);
+            let is_intact = catalog_row.is_some() && (service.listed.is_none() || service.listed == catalog_row);
             let is_synced = service.is_sent && is_intact && local.iter().all(|check| check.is_sent);
             (service.is_sent, service.listed) = (true, catalog_row.filter(|_| is_synced));
             if !is_synced {
@@ -290,9 +281,7 @@ impl Registry {
             body: json!({"Node": node, field: id}),
         };
         let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
-        calls.extend(
-            services.keys().filter(|id| !self.services.contains_key(*id)).map(|id| remove("ServiceID", id)),
-        );
+        calls.extend(services.keys().filter(|id| !self.services.contains_key(*id)).map(|id| remove("ServiceID", id)));
         calls.extend(
             checks
                 .keys()
@@ -324,13 +313,10 @@ mod tests {
     #[test]
     fn the_catalog_is_repaired_only_where_it_differs() {
         let mut registry = registry_with(r#"{"Name":"Web","Check":{"TTL":"5s"}}"#);
-        let (web, check) = (
-            json!({"Web": {"Port": 1}}),
-            json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}}),
-        );
+        let (web, check) =
+            (json!({"Web": {"Port": 1}}), json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}}));
         assert_eq!(registry.reconcile("n", &web, &check), []);
-        for (services, checks) in
-            [(&json!({"Web": {"Port": 2}}), &check), (&web, &json!({})), (&json!({}), &json!({}))]
+        for (services, checks) in [(&json!({"Web": {"Port": 2}}), &check), (&web, &json!({})), (&json!({}), &json!({}))]
         {
             assert_eq!(paths(registry.reconcile("n", services, checks)), ["/v1/agent/service/register"]);
             assert_eq!(registry.reconcile("n", &web, &check), []);
@@ -346,10 +332,7 @@ mod tests {
     fn reaped_service_is_not_registered_again() {
         let mut registry =
             registry_with(r#"{"Name":"web","Check":{"TTL":"5s","DeregisterCriticalServiceAfter":"1m"}}"#);
-        assert_eq!(
-            registry.reconcile("n", &json!({"web": {}}), &json!({"service:web": {"Status": "critical"}})),
-            []
-        );
+        assert_eq!(registry.reconcile("n", &json!({"web": {}}), &json!({"service:web": {"Status": "critical"}})), []);
         assert_eq!(registry.reconcile("n", &json!({}), &json!({})), []);
         assert!(!registry.has_target(&Change::DeregisterService("web".into())));
     }
@@ -358,9 +341,8 @@ mod tests {
     fn a_stored_script_is_dropped_once_scripts_are_disabled() {
         let saved = registry_with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
         assert_eq!(
-            [true, false].map(|allows_scripts| Registry::load(&saved, allows_scripts)
-                .unwrap()
-                .is_probed("service:web")),
+            [true, false]
+                .map(|allows_scripts| Registry::load(&saved, allows_scripts).unwrap().is_probed("service:web")),
             [true, false]
         );
     }

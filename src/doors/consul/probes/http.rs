@@ -87,8 +87,7 @@ impl HttpProbe {
         let Url { is_tls, host, port, .. } = &self.current_url;
         let is_first_request = self.redirects == 0;
         let host = self.host_override.as_ref().filter(|_| is_first_request).unwrap_or(host).clone();
-        let server_name =
-            if self.server_name.is_empty() { &self.current_url.host } else { &self.server_name };
+        let server_name = if self.server_name.is_empty() { &self.current_url.host } else { &self.server_name };
         let tls = tls_settings(*is_tls, server_name, self.skip_verify, false);
         Step::Connect(Endpoint { host, port: *port, is_udp: false, tls })
     }
@@ -98,8 +97,7 @@ impl HttpProbe {
         let authority = self.current_url.authority();
         let host = header("Host").map_or(&authority, |(_, host)| host);
         let mut out = format!("{} {} HTTP/1.1\r\nHost: {host}\r\n", self.method, self.current_url.path);
-        for (name, default) in [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")]
-        {
+        for (name, default) in [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")] {
             if header(name).is_none() {
                 out.push_str(&format!("{name}: {default}\r\n"));
             }
@@ -173,9 +171,7 @@ impl HttpProbe {
 impl ProbeProtocol for HttpProbe {
     fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
-            Event::Started
-                if !self.method.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') =>
-            {
+            Event::Started if !self.method.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') => {
                 Step::Done(CRITICAL, format!("net/http: invalid method {:?}", self.method))
             }
             Event::Started => match Url::parse(&self.url) {
@@ -208,12 +204,7 @@ pub fn tail(output: &[u8]) -> String {
 }
 
 /// The TLS settings of a probe, if it uses TLS.
-pub fn tls_settings(
-    is_enabled: bool,
-    server_name: &str,
-    skip_verify: bool,
-    is_http2: bool,
-) -> Option<TlsOptions> {
+pub fn tls_settings(is_enabled: bool, server_name: &str, skip_verify: bool, is_http2: bool) -> Option<TlsOptions> {
     is_enabled.then(|| TlsOptions { server_name: server_name.into(), skip_verify, is_http2 })
 }
 
@@ -235,16 +226,11 @@ mod tests {
         let mut probe = http("http://a/x?y=1");
         assert_eq!(connect_target(probe.on_event(Event::Started)), ("a".into(), 80, false));
         let Step::Send(request) = probe.on_event(Event::Connected) else { panic!() };
-        assert!(
-            request.starts_with(b"GET /x?y=1 HTTP/1.1\r\nHost: a\r\nUser-Agent: Consul Health Check\r\n")
-        );
+        assert!(request.starts_with(b"GET /x?y=1 HTTP/1.1\r\nHost: a\r\nUser-Agent: Consul Health Check\r\n"));
         let response = b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 4\r\n\r\n";
         assert!(matches!(probe.on_event(Event::Received(response)), Step::Receive));
         let Step::Done(status, output) = probe.on_event(Event::Received(b"slow")) else { panic!() };
-        assert_eq!(
-            (status, &output[..]),
-            ("warning", "HTTP GET http://a/x?y=1: 429 Too Many Requests Output: slow")
-        );
+        assert_eq!((status, &output[..]), ("warning", "HTTP GET http://a/x?y=1: 429 Too Many Requests Output: slow"));
         let mut probe = http("http://a:81");
         probe.on_event(Event::Started);
         assert!(matches!(probe.on_event(Event::Received(b"HTTP/1.0 200 OK\r\n\r\nby")), Step::Receive));
@@ -255,10 +241,9 @@ mod tests {
     #[test]
     fn a_check_cannot_inject_http_lines_through_its_url_or_method() {
         let line = " HTTP/1.1\r\nX: y";
-        for mut probe in [
-            http(&format!("http://a/{line}")),
-            HttpProbe { method: format!("GET /{line}"), ..http("http://a/") },
-        ] {
+        for mut probe in
+            [http(&format!("http://a/{line}")), HttpProbe { method: format!("GET /{line}"), ..http("http://a/") }]
+        {
             assert!(matches!(probe.on_event(Event::Started), Step::Done("critical", _)), "{probe:?}");
         }
     }

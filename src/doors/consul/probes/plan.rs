@@ -47,22 +47,14 @@ fn is_localhost(host: &str) -> bool {
 
 fn parse_headers(object: &Map<String, Value>) -> Vec<(String, String)> {
     // Checks stored by release 0.3.0 may have headers of any size.
-    let entries = object
-        .get("Header")
-        .filter(|entries| headers_fit(entries))
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten();
+    let entries =
+        object.get("Header").filter(|entries| headers_fit(entries)).and_then(Value::as_object).into_iter().flatten();
     let expand = |(name, values): (&String, &Value)| {
         let values = values.as_array().cloned().unwrap_or_default();
-        values
-            .into_iter()
-            .filter_map(|value| Some((name.clone(), value.as_str()?.into())))
-            .collect::<Vec<_>>()
+        values.into_iter().filter_map(|value| Some((name.clone(), value.as_str()?.into()))).collect::<Vec<_>>()
     };
     // A line break in a header could inject another request.
-    let is_one_line =
-        |(name, value): &(String, String)| !format!("{name}{value}").contains(['\r', '\n', '\0']);
+    let is_one_line = |(name, value): &(String, String)| !format!("{name}{value}").contains(['\r', '\n', '\0']);
     // Drop internal headers, so that a check cannot impersonate a client agent or another datacenter.
     let entries = entries.filter(|(name, _)| !name.to_ascii_lowercase().contains("x-quorate-"));
     entries.flat_map(expand).filter(is_one_line).collect()
@@ -80,8 +72,7 @@ impl ProbePlan {
         let host_override =
             |host: &str| (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned());
         let destination = |target: &str, is_udp| {
-            let (host, port) =
-                split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
+            let (host, port) = split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
             Endpoint { host: host_override(&host).unwrap_or(host), port, is_udp, tls: None }
         };
         let (name, skip_verify) = (string("TLSServerName"), flag("TLSSkipVerify"));
@@ -132,13 +123,7 @@ impl ProbePlan {
             warning_threshold: if warning_threshold == 0 { critical_threshold } else { warning_threshold },
             critical_threshold,
             alias,
-            protocol: Protocol {
-                args: args.into_iter().map(Into::into).collect(),
-                kind,
-                target,
-                http,
-                destination,
-            },
+            protocol: Protocol { args: args.into_iter().map(Into::into).collect(), kind, target, http, destination },
         }
     }
 }
@@ -149,8 +134,7 @@ mod tests {
 
     #[test]
     fn localhost_is_the_host_that_registered_the_check() {
-        let plan =
-            |probe: &str, is_local_node| ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol;
+        let plan = |probe: &str, is_local_node| ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol;
         let tcp = |target: &str, extra_fields: &str, is_local_node| {
             plan(&format!(r#""Kind":"tcp","TCP":"{target}"{extra_fields}"#), is_local_node).destination.host
         };

@@ -28,9 +28,7 @@ impl Protocol {
         let (destination, target) = (self.destination.clone(), self.target.clone());
         match &self.kind[..] {
             "http" => Box::new(self.http.clone()),
-            "grpc" => {
-                Box::new(GrpcHealth { destination, target, client: GrpcClient::default(), received_bytes: 0 })
-            }
+            "grpc" => Box::new(GrpcHealth { destination, target, client: GrpcClient::default(), received_bytes: 0 }),
             "h2ping" => Box::new(H2Ping { destination, input: Vec::new() }),
             "script" => Box::new(ScriptProbe(self.args.clone())),
             "host" => Box::new(HostProbe(destination)),
@@ -133,18 +131,15 @@ impl ProbeProtocol for GrpcHealth {
                 let mut out = Vec::new();
                 match self.client.receive(bytes, &mut out) {
                     Err(error) => critical(error),
-                    Ok(events) => events
-                        .into_iter()
-                        .find_map(|grpc_event| self.on_grpc_event(grpc_event))
-                        .unwrap_or(match out.len() {
+                    Ok(events) => events.into_iter().find_map(|grpc_event| self.on_grpc_event(grpc_event)).unwrap_or(
+                        match out.len() {
                             0 => Step::Receive,
                             _ => Step::Send(out),
-                        }),
+                        },
+                    ),
                 }
             }
-            Event::TimedOut => {
-                critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded")
-            }
+            Event::TimedOut => critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded"),
             Event::Failed { reason: error, .. } => critical(format!(
                 "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing: {error}\""
             )),
@@ -227,8 +222,6 @@ mod tests {
         let mut check = Protocol { kind: "grpc".into(), ..Protocol::default() }.new_exchange();
         check.on_event(Event::Connected);
         let data = [&quorate_wire::http2::frame_header(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]].concat();
-        assert!(
-            (0..10).any(|_| !matches!(check.on_event(Event::Received(&data)), Step::Receive | Step::Send(_)))
-        );
+        assert!((0..10).any(|_| !matches!(check.on_event(Event::Received(&data)), Step::Receive | Step::Send(_))));
     }
 }

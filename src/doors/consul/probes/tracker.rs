@@ -44,13 +44,7 @@ pub struct CheckTracker {
 }
 
 impl CheckTracker {
-    pub fn new(
-        check: &Check<'_>,
-        address: &str,
-        plan: ProbePlan,
-        now: Nanos,
-        next_probe_at: Nanos,
-    ) -> CheckTracker {
+    pub fn new(check: &Check<'_>, address: &str, plan: ProbePlan, now: Nanos, next_probe_at: Nanos) -> CheckTracker {
         CheckTracker {
             probe: check.probe.into(),
             address: address.into(),
@@ -79,8 +73,7 @@ impl CheckTracker {
         on_done: impl FnOnce(&'static str, String) + Send + 'static,
     ) -> Option<Probe> {
         let Some(slot) = slots.try_acquire([self.plan.client, self.plan.target]) else {
-            self.next_probe_at =
-                now.plus(Nanos(RETRY_DELAY.0 + hash64(&number.to_le_bytes()) % RETRY_DELAY.0));
+            self.next_probe_at = now.plus(Nanos(RETRY_DELAY.0 + hash64(&number.to_le_bytes()) % RETRY_DELAY.0));
             return None;
         };
         self.in_flight = Some(number);
@@ -89,13 +82,7 @@ impl CheckTracker {
             on_done(status, output);
         });
         let cancel = Some(self.cancel_guard.token());
-        Some(Probe {
-            protocol: self.plan.protocol.new_exchange(),
-            timeout: self.plan.timeout,
-            policy,
-            cancel,
-            on_done,
-        })
+        Some(Probe { protocol: self.plan.protocol.new_exchange(), timeout: self.plan.timeout, policy, cancel, on_done })
     }
 
     /// Adopts the status and output from the catalog.
@@ -176,9 +163,8 @@ mod tests {
             r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
             "",
         );
-        let mut record = |status: &str| {
-            tracker.record(Nanos(1), status, status).map(|(status, _)| status).unwrap_or_default()
-        };
+        let mut record =
+            |status: &str| tracker.record(Nanos(1), status, status).map(|(status, _)| status).unwrap_or_default();
         assert_eq!(record("critical"), "critical", "the first finding counts at once");
         assert_eq!([record("passing"), record("passing")], ["", "passing"]);
         let statuses = [record("critical"), record("critical"), record("critical"), record("critical")];
@@ -199,8 +185,7 @@ mod tests {
     #[test]
     fn a_check_that_is_overwritten_while_a_result_is_in_flight_is_read_again() {
         let check = Check { status: "passing", ..Check::default() };
-        let mut tracker =
-            CheckTracker::new(&check, "", ProbePlan::parse("{}", "", "", false), Nanos(0), Nanos(0));
+        let mut tracker = CheckTracker::new(&check, "", ProbePlan::parse("{}", "", "", false), Nanos(0), Nanos(0));
         tracker.last_command = 1;
         assert!(tracker.reconcile(&check, 0));
         let overwritten = Check { status: "warning", ..check };

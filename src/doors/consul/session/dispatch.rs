@@ -45,8 +45,7 @@ impl Session {
         if self.acl_mode == AclMode::Off && request.route.path.starts_with("/v1/acl/") {
             return self.reject(cx, &ApiError::new(401, "ACL support disabled"));
         }
-        let consistency = match request.consistency_level(cx.cluster_view().time_since_leader_contact(cx.now))
-        {
+        let consistency = match request.consistency_level(cx.cluster_view().time_since_leader_contact(cx.now)) {
             Ok(_) if request.is_retry => Consistency::Linearizable,
             Ok(_) if planted::is(Bug::ReadKeyHere) => Consistency::Local,
             Ok(consistency) => consistency,
@@ -63,8 +62,7 @@ impl Session {
                 if cx.now < request.received_at.plus(LEADER_TIMEOUT) {
                     return self.wait_for_leader(cx, request); // A new cluster has not agreed on its feature level yet.
                 }
-                let text =
-                    "a member runs a release that does not support Consul's catalog; upgrade all of them";
+                let text = "a member runs a release that does not support Consul's catalog; upgrade all of them";
                 return self.reject(cx, &ApiError::new(500, text));
             }
         }
@@ -80,15 +78,12 @@ impl Session {
                 self.read_state(cx, request, Consistency::Linearizable);
             }
             _ if self.acl_mode != AclMode::Off && !is_public => {
-                let consistency =
-                    if request.is_retry { Consistency::Linearizable } else { Consistency::Local };
+                let consistency = if request.is_retry { Consistency::Linearizable } else { Consistency::Local };
                 self.read_state(cx, request, consistency);
             }
             // Event handlers compile regular expressions. The read defers that work to a phase of the turn that enforces the
             // budget.
-            _ if request.route.permission.0 == Resource::Event => {
-                self.read_state(cx, request, Consistency::Local)
-            }
+            _ if request.route.permission.0 == Resource::Event => self.read_state(cx, request, Consistency::Local),
             _ => self.run_handler(edge, cx, request, None),
         }
     }
@@ -106,8 +101,7 @@ impl Session {
 
     pub(super) fn read_state(&mut self, cx: &mut Cx<'_>, request: Box<Request>, consistency: Consistency) {
         // `QUERY_AND_WATCH` also subscribes this edge to all changes after the returned state.
-        let query =
-            if request.index > 0 || request.has_param("hash") { QUERY_AND_WATCH } else { QUERY_STATE };
+        let query = if request.index > 0 || request.has_param("hash") { QUERY_AND_WATCH } else { QUERY_STATE };
         cx.read(RealmId::Catalog, consistency, 0, |out| out.push(query));
         self.pending = Pending::State(request);
     }
@@ -148,13 +142,10 @@ impl Session {
             }
             Ok(WritePlan::ResetTimer(timer)) => {
                 edge.refreshes.push(cx.now, cx.conn, timer, &write_ops.payload);
-                self.pending =
-                    Pending::Refresh(Request { reset_timer: timer, is_retry: true, ..*request }.into());
+                self.pending = Pending::Refresh(Request { reset_timer: timer, is_retry: true, ..*request }.into());
             }
             Ok(WritePlan::Respond(reply)) => self.respond(cx, &request, &reply, &mut edge.compressor),
-            Ok(WritePlan::NeedsState) => {
-                self.dispatch(edge, cx, Request { needs_state: true, ..*request }.into())
-            }
+            Ok(WritePlan::NeedsState) => self.dispatch(edge, cx, Request { needs_state: true, ..*request }.into()),
             Err(error) => self.finish(edge, cx, request, Reply::default(), Err(error)),
         }
     }
@@ -174,8 +165,7 @@ impl Session {
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE_COST);
             if crate::json::parsed_size(&request.body) > PARSED_MAX {
-                return self
-                    .reject(cx, &ApiError::new(400, "the request has too many JSON values; split it"));
+                return self.reject(cx, &ApiError::new(400, "the request has too many JSON values; split it"));
             }
         }
         if self.has_sent_token
@@ -192,8 +182,7 @@ impl Session {
             Ok(context) => context,
             // The token may have just been created through another node.
             Err(error)
-                if !request.is_retry
-                    && (error.text == ACL_NOT_FOUND || matches!(action, Action::Refresh(_))) =>
+                if !request.is_retry && (error.text == ACL_NOT_FOUND || matches!(action, Action::Refresh(_))) =>
             {
                 return self.retry_linearizable(cx, request);
             }
@@ -241,9 +230,7 @@ impl Session {
             (Action::Renew, _) => match request.required_name("Missing session").map(parse_uuid) {
                 Ok(Some(id)) => {
                     // Renewing a session needs the same permission as destroying it.
-                    match state
-                        .map(|state| state.authorize(&context.authorizer, &ops::Op::DestroySession(id)))
-                    {
+                    match state.map(|state| state.authorize(&context.authorizer, &ops::Op::DestroySession(id))) {
                         Some(Err(_)) if !request.is_retry => return self.retry_linearizable(cx, request),
                         Some(Err(error)) => return self.reject(cx, &ApiError::new(403, error)),
                         _ => {}
@@ -271,9 +258,7 @@ impl Session {
                     self.continue_upload(cx, restore.into());
                 }
                 // Uploads are recognized by their literal path, before the body is read.
-                None => {
-                    self.reject(cx, &ApiError::new(400, "upload snapshots to the exact path /v1/snapshot"))
-                }
+                None => self.reject(cx, &ApiError::new(400, "upload snapshots to the exact path /v1/snapshot")),
             },
             (Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore, None) => {
                 unreachable!("these actions always read the state")
@@ -313,8 +298,8 @@ impl Session {
             Ok(Progress::Wait(notifications)) => {
                 let wait = request.wait_timeout().unwrap_or(LEADER_TIMEOUT);
                 // Jitter keeps clients that arrived together from timing out together.
-                let jitter = (cx.now.0 ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15))
-                    % (wait.0 / 16).max(1);
+                let jitter =
+                    (cx.now.0 ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15)) % (wait.0 / 16).max(1);
                 let deadline = request.received_at.plus(wait).plus(Nanos(jitter));
                 cx.set_alarm(deadline);
                 request.was_missing = reply.is_missing;
@@ -327,12 +312,7 @@ impl Session {
     }
 
     /// Queues the response. The door calls `continue_long_response` whenever a turn has time left.
-    pub(super) fn queue_long_response(
-        &mut self,
-        edge: &mut EdgeState,
-        cx: &Cx<'_>,
-        long_response: Box<LongResponse>,
-    ) {
+    pub(super) fn queue_long_response(&mut self, edge: &mut EdgeState, cx: &Cx<'_>, long_response: Box<LongResponse>) {
         self.pending = Pending::LongResponse(long_response);
         edge.long_responses.push_back(cx.conn);
     }

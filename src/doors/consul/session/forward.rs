@@ -30,38 +30,25 @@ pub fn destination(cx: &mut Cx<'_>, request: &Request, datacenters: &Datacenters
         schema::text(&object, "Datacenter").ok().filter(|name| !name.is_empty()).map(str::to_owned)
     };
     let has_remotes = datacenters.remote_names().next().is_some();
-    let datacenter = (is_registration && has_remotes)
-        .then(from_body)
-        .flatten()
-        .or_else(|| Some(request.param("dc")?.into()))?;
+    let datacenter =
+        (is_registration && has_remotes).then(from_body).flatten().or_else(|| Some(request.param("dc")?.into()))?;
     let is_local = datacenter.is_empty() || datacenter.eq_ignore_ascii_case(&datacenters.local_name);
     (!is_local && !request.route.path.starts_with("/v1/agent/")).then_some(datacenter)
 }
 
 impl Session {
-    pub(super) fn forward(
-        &mut self,
-        edge: &mut EdgeState,
-        cx: &mut Cx<'_>,
-        request: Box<Request>,
-        datacenter: &str,
-    ) {
+    pub(super) fn forward(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, request: Box<Request>, datacenter: &str) {
         if self.upload.is_some() {
-            return self
-                .reject(cx, &ApiError::new(400, "restore a snapshot at a server of its own datacenter"));
+            return self.reject(cx, &ApiError::new(400, "restore a snapshot at a server of its own datacenter"));
         }
-        let headers = [
-            ("X-Consul-Token", &*request.token),
-            ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" }),
-        ];
-        let call =
-            edge.config.datacenters.build_call(datacenter, &request.request_line(), &headers, &request.body);
+        let headers =
+            [("X-Consul-Token", &*request.token), ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" })];
+        let call = edge.config.datacenters.build_call(datacenter, &request.request_line(), &headers, &request.body);
         // A request is forwarded only once, so wrong addresses cannot form a loop.
         let Some(call) = call.filter(|_| request.via != Via::Datacenter) else {
             return self.reject(cx, &ApiError::new(500, "No path to datacenter"));
         };
-        let wait =
-            request.wait_timeout().ok().filter(|_| request.index > 0).map_or(0, |wait| wait.0 + wait.0 / 16);
+        let wait = request.wait_timeout().ok().filter(|_| request.index > 0).map_or(0, |wait| wait.0 + wait.0 / 16);
         let is_read_only = request.route.method == "GET";
         let calls = CallPlan {
             queue: [call].into(),

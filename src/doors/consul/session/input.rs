@@ -72,10 +72,7 @@ impl Session {
                     self.upload = is_archive.then_some(UploadHead { length, wants_close });
                     // If the upload fails early, close the connection, so that its body is not parsed as requests.
                     self.should_close = wants_close || is_archive;
-                    if self.acl_mode == AclMode::Off
-                        && self.remote_ip.is_loopback()
-                        && is_cross_site(request.headers)
-                    {
+                    if self.acl_mode == AclMode::Off && self.remote_ip.is_loopback() && is_cross_site(request.headers) {
                         self.reject(cx, &ApiError::new(403, CROSS_SITE_ERROR));
                         continue;
                     }
@@ -103,8 +100,7 @@ impl Session {
 
     /// Continues a TTL check update after its timer reset was sent. The reset reaches the leader before this read does.
     pub(crate) fn on_refresh(&mut self, cx: &mut Cx<'_>) {
-        let consistency =
-            if planted::is(Bug::RefreshHere) { Consistency::Local } else { Consistency::Linearizable };
+        let consistency = if planted::is(Bug::RefreshHere) { Consistency::Local } else { Consistency::Linearizable };
         match std::mem::take(&mut self.pending) {
             Pending::Refresh(request) => self.read_state(cx, request, consistency),
             other => self.pending = other,
@@ -122,8 +118,7 @@ impl Session {
         let Pending::State(mut request) = std::mem::take(&mut self.pending) else { return };
         if let ReadResult::MemberChange(verdict) = response {
             let mut reply = Reply::default();
-            let result =
-                operator::respond_member_change(&request, verdict, &mut reply).map(|()| Progress::Done);
+            let result = operator::respond_member_change(&request, verdict, &mut reply).map(|()| Progress::Done);
             return self.finish(edge, cx, request, reply, result);
         }
         let ReadResult::CatalogView(state) = response else {
@@ -137,13 +132,7 @@ impl Session {
     }
 
     /// Delivers a group's result to this connection's blocking query.
-    pub(crate) fn on_group_result(
-        &mut self,
-        edge: &mut EdgeState,
-        cx: &mut Cx<'_>,
-        group: u32,
-        result: &SharedResult,
-    ) {
+    pub(crate) fn on_group_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, group: u32, result: &SharedResult) {
         if !matches!(self.pending, Pending::Blocked(own_group, _) if own_group == group) {
             return;
         }
@@ -151,11 +140,7 @@ impl Session {
         match result {
             SharedResult::Response(response) => self.send_shared(cx, response.clone(), 0),
             SharedResult::State(request, state) => {
-                self.queue_long_response(
-                    edge,
-                    cx,
-                    LongResponse::new(request.clone(), state.clone(), cx.now).into(),
-                );
+                self.queue_long_response(edge, cx, LongResponse::new(request.clone(), state.clone(), cx.now).into());
             }
         }
     }
@@ -183,11 +168,7 @@ impl Session {
             Pending::Leader(request) => self.dispatch(edge, cx, request),
             Pending::Blocked(group, deadline) if cx.now >= deadline => {
                 let Some(request) = edge.blocking_queries.leave(group, cx.conn) else { return };
-                self.dispatch(
-                    edge,
-                    cx,
-                    Request { is_wait_over: true, received_at: cx.now, ..request }.into(),
-                );
+                self.dispatch(edge, cx, Request { is_wait_over: true, received_at: cx.now, ..request }.into());
             }
             Pending::SharedResponse(response, offset) => self.send_shared(cx, response, offset),
             Pending::Forwarded(forwarded) => self.await_forwarded(edge, cx, forwarded),

@@ -81,19 +81,14 @@ impl Session {
     /// Responds with an error and discards the staged records.
     fn abort_upload(&mut self, cx: &mut Cx<'_>, restore: &Restore, error: ApiError) {
         if let Some(id) = restore.staging_id() {
-            cx.write(&catalog_write(STAGE_RESTORE), 0, |out| {
-                encode_stage_restore(out, id, ABORT_RESTORE, &[])
-            });
+            cx.write(&catalog_write(STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ABORT_RESTORE, &[]));
         }
         self.reject(cx, &error);
     }
 
     /// Aborts an upload that is too slow, because it would hold up other restores.
     pub(super) fn check_upload_progress(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
-        if restore
-            .last_checked_bytes
-            .is_some_and(|last_checked| restore.received_bytes < last_checked + PROGRESS_MIN)
-        {
+        if restore.last_checked_bytes.is_some_and(|last_checked| restore.received_bytes < last_checked + PROGRESS_MIN) {
             return self.abort_upload(
                 cx,
                 &restore,

@@ -10,13 +10,7 @@ use crate::codec::records::{Header, member_id};
 
 /// Appends all members as field `field`. `scheme` is the scheme of their peer URLs, and `announcements` is the core realm's
 /// reply.
-pub fn put_members(
-    out: &mut Vec<u8>,
-    field: u8,
-    cluster_view: &ClusterView,
-    scheme: &str,
-    announcements: &[u8],
-) {
+pub fn put_members(out: &mut Vec<u8>, field: u8, cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) {
     let cluster = Header::new(cluster_view).cluster;
     for member in &cluster_view.members {
         put_message(out, field, |out| put_member(out, cluster, member, scheme, announcements));
@@ -25,8 +19,7 @@ pub fn put_members(
 
 /// Appends the fields of a `Member`. A member that has never started has no name and no client URLs.
 pub fn put_member(out: &mut Vec<u8>, cluster: u64, member: &Member, scheme: &str, announcements: &[u8]) {
-    let announcement =
-        Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
+    let announcement = Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
     put_number(out, 1, member_id(cluster, member.node.0));
     if let Some(announcement) = &announcement {
         let default_name = format!("node-{}", announcement.node);

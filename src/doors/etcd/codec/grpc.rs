@@ -239,18 +239,10 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
 }
 
 /// Decompresses a message to at most `max` bytes. `is_gzip` is true if the request headers declared gzip.
-pub fn decompress(
-    compression_flag: u8,
-    is_gzip: bool,
-    message: &[u8],
-    max: usize,
-) -> Result<Vec<u8>, Rejection> {
+pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usize) -> Result<Vec<u8>, Rejection> {
     use std::io::Read;
     if compression_flag != 1 {
-        return Err(rpc_error(
-            code::INTERNAL,
-            format!("grpc: received unexpected payload format {compression_flag}"),
-        ));
+        return Err(rpc_error(code::INTERNAL, format!("grpc: received unexpected payload format {compression_flag}")));
     }
     if !is_gzip {
         let text = "grpc: compressed flag set with identity or empty encoding";
@@ -264,16 +256,13 @@ pub fn decompress(
             let text = format!("grpc: received message after decompression larger than max {max}");
             Err(rpc_error(code::RESOURCE_EXHAUSTED, text))
         }
-        Err(error) => {
-            Err(rpc_error(code::INTERNAL, format!("grpc: failed to decompress the message: {error}")))
-        }
+        Err(error) => Err(rpc_error(code::INTERNAL, format!("grpc: failed to decompress the message: {error}"))),
     }
 }
 
 /// The error for a message that does not parse.
 pub fn unmarshal_error(is_stream: bool, error: &str) -> Rejection {
-    let context =
-        if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
+    let context = if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
     rpc_error(code::INTERNAL, format!("grpc: {context}: {error}"))
 }
 

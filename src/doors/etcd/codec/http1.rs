@@ -66,8 +66,7 @@ impl Http1 {
                 http1::ParseResult::Invalid(status, message) => return ParseResult::Invalid(status, message),
             };
         (self.is_chunked, self.should_close, self.is_http10) = (false, should_close, is_http10);
-        let text =
-            |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
+        let text = |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
         let mut request = HttpRequest {
             verb: method.into(),
             target: target.into(),
@@ -112,9 +111,7 @@ impl Http1 {
             (false, true) => out.extend_from_slice(b"Connection: keep-alive\r\n"),
             (false, false) => {}
         }
-        headers
-            .iter()
-            .for_each(|(name, value)| out.extend_from_slice(format!("{name}: {value}\r\n").as_bytes()));
+        headers.iter().for_each(|(name, value)| out.extend_from_slice(format!("{name}: {value}\r\n").as_bytes()));
         out.extend_from_slice(b"\r\n");
     }
 

@@ -159,8 +159,7 @@ impl HeaderSink for RequestHeaders {
                 b"gzip" => self.is_gzip = true,
                 b"identity" | b"" => {}
                 _ => {
-                    let text =
-                        format!("grpc: Decompressor is not installed for grpc-encoding {}", quoted(value));
+                    let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quoted(value));
                     self.reject(200, rpc_error(code::UNIMPLEMENTED, text));
                 }
             },
@@ -215,11 +214,8 @@ impl RequestHeaders {
         let error = self.error.take().map(|error| *error);
         let missing_type =
             || (!self.is_grpc).then(|| HeaderError { http_status: 415, rejection: bad_content_type(b"") });
-        let unknown = || {
-            self.method
-                .is_none()
-                .then(|| HeaderError { http_status: 200, rejection: self.unknown_method_error() })
-        };
+        let unknown =
+            || self.method.is_none().then(|| HeaderError { http_status: 200, rejection: self.unknown_method_error() });
         let wrong_verb = || {
             let text = "Received a HEADERS frame with :method";
             let text = format!("{text} {} which should be POST", quoted(self.verb.as_ref()?));
@@ -279,10 +275,7 @@ mod tests {
         ] {
             request.on_header(name.as_bytes(), value.as_bytes());
         }
-        assert_eq!(
-            (request.method, request.is_grpc, request.requires_leader),
-            (Some(Method::Put), true, true)
-        );
+        assert_eq!((request.method, request.is_grpc, request.requires_leader), (Some(Method::Put), true, true));
         assert_eq!(request.timeout, Some(Nanos::from_millis(4999)));
         assert_eq!((parse_timeout(b"12"), parse_timeout(b""), parse_timeout(b"x1S")), (None, None, None));
         assert_eq!(request.take_error(), None);
@@ -303,22 +296,10 @@ mod tests {
             (":path", "/a.B/C", 200, 12, "unknown service a.B"),
             (":path", "/nothing", 200, 12, "malformed method name: \"/nothing\""),
             (":method", "GET", 405, 13, "Received a HEADERS frame with :method \"GET\" which should be POST"),
-            (
-                "content-type",
-                "application/grpcx",
-                415,
-                3,
-                "invalid gRPC request content-type \"application/grpcx\"",
-            ),
+            ("content-type", "application/grpcx", 415, 3, "invalid gRPC request content-type \"application/grpcx\""),
             ("grpc-timeout", "0S", 200, 4, "context deadline exceeded"),
             ("grpc-timeout", "xx", 400, 13, "malformed grpc-timeout: \"xx\""),
-            (
-                "grpc-encoding",
-                "deflate",
-                200,
-                12,
-                "grpc: Decompressor is not installed for grpc-encoding \"deflate\"",
-            ),
+            ("grpc-encoding", "deflate", 200, 12, "grpc: Decompressor is not installed for grpc-encoding \"deflate\""),
         ] {
             assert_eq!(error_for(name, value), (http_status, code, text.into()));
         }

@@ -28,11 +28,8 @@ impl Probe {
             pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value).collect::<Vec<_>>()
         };
         if path == "/health" {
-            let check = if values("serializable").first() == Some(&"true") {
-                SERIALIZABLE_READ
-            } else {
-                LINEARIZABLE_READ
-            };
+            let check =
+                if values("serializable").first() == Some(&"true") { SERIALIZABLE_READ } else { LINEARIZABLE_READ };
             let excluded = values("exclude").into_iter().map(str::to_owned).collect();
             return Some(Probe { checks: vec![check], excluded, is_verbose: false, endpoint: "health" });
         }
@@ -77,8 +74,7 @@ impl Probe {
             let text = format!(r#"{{"health":"{}","reason":"{reason}"}}"#, reason.is_empty());
             return (status, "application/json", text);
         }
-        let is_voter =
-            cluster_view.members.iter().all(|member| member.node != cluster_view.node_id || member.is_voter);
+        let is_voter = cluster_view.members.iter().all(|member| member.node != cluster_view.node_id || member.is_voter);
         let failure_reason = |name: &str| match name {
             DATA_CORRUPTION if alarms.contains(&"CORRUPT") => Some("alarm activated: CORRUPT"),
             LINEARIZABLE_READ if !read_succeeded => Some("no quorum has confirmed a read"),
@@ -89,9 +85,7 @@ impl Probe {
             Some(reason) => format!("[-]{name} failed: {reason}\n"),
             None => format!("[+]{name} ok\n"),
         };
-        self.checks
-            .iter()
-            .for_each(|name| record_result(self.endpoint, name, failure_reason(name).is_none()));
+        self.checks.iter().for_each(|name| record_result(self.endpoint, name, failure_reason(name).is_none()));
         let lines: String = self.checks.iter().map(line).collect();
         let is_healthy = self.checks.iter().all(|name| failure_reason(name).is_none());
         let text = match (is_healthy, self.is_verbose) {
@@ -109,17 +103,15 @@ mod tests {
 
     fn probe(target: &str, read_succeeded: bool) -> Option<(u16, String)> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (status, _, text) = Probe::parse(path, query)?.response(
-            read_succeeded.then_some(&[]),
-            &ClusterView::default(),
-            |_, _, _| {},
-        );
+        let (status, _, text) =
+            Probe::parse(path, query)?.response(read_succeeded.then_some(&[]), &ClusterView::default(), |_, _, _| {});
         Some((status, text))
     }
 
     #[test]
     fn checks_work_individually_and_combined() {
-        let healthy = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+        let healthy =
+            "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
         for (target, read_succeeded, expected) in [
             ("/readyz", true, Some((200, "ok\n"))),
             ("/readyz?verbose", true, Some((200, healthy))),

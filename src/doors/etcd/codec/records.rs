@@ -57,8 +57,7 @@ pub fn put_lease(out: &mut Vec<u8>, lease: u64) {
 /// Appends an `mvccpb.KeyValue` as field `field`.
 pub fn put_record(out: &mut Vec<u8>, field: u8, record: &Record<'_>) {
     let Record { key, value, mod_revision, create_revision, version, lease, .. } = *record;
-    let numbers_len =
-        number_len(create_revision) + number_len(mod_revision) + number_len(version) + number_len(lease);
+    let numbers_len = number_len(create_revision) + number_len(mod_revision) + number_len(version) + number_len(lease);
     out.push(field << 3 | 2);
     put_varint(out, (bytes_len(key) + bytes_len(value) + numbers_len) as u64);
     put_bytes(out, 1, key);
@@ -94,15 +93,8 @@ mod tests {
     #[test]
     fn a_record_is_prefixed_with_its_length() {
         for (value, lease) in [(&b""[..], 0), (b"v", 1), (&[7; 200], u64::MAX)] {
-            let record = Record {
-                key: b"key",
-                value,
-                mod_revision: 300,
-                create_revision: 1,
-                version: 128,
-                lease,
-                flags: 0,
-            };
+            let record =
+                Record { key: b"key", value, mod_revision: 300, create_revision: 1, version: 128, lease, flags: 0 };
             let mut out = Vec::new();
             put_record(&mut out, 2, &record);
             let mut reader = fields(&out);

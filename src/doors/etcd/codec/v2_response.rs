@@ -67,8 +67,7 @@ impl V2Error {
 /// Encodes an event. With `omits_node`, the event of a write omits its nodes.
 pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
     let name = ACTIONS[event.action as usize].1;
-    let is_write =
-        matches!(event.action, Action::Set | Action::Create | Action::Update | Action::CompareAndSwap);
+    let is_write = matches!(event.action, Action::Set | Action::Create | Action::Update | Action::CompareAndSwap);
     let mut out = format!("{{\"action\":\"{name}\"");
     if event.action == Action::Get {
         out.push_str(",\"node\":");
@@ -90,9 +89,7 @@ fn write_tree(out: &mut String, event: &Event<'_>) {
     let mut open_dirs: Vec<(&[u8], bool)> = Vec::new();
     let close = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
     for (path, node) in event.nodes() {
-        while let Some((_, has_nodes)) =
-            open_dirs.pop_if(|(ancestor, _)| strip_ancestor(path, ancestor).is_none())
-        {
+        while let Some((_, has_nodes)) = open_dirs.pop_if(|(ancestor, _)| strip_ancestor(path, ancestor).is_none()) {
             close(out, has_nodes);
         }
         if let Some((_, has_nodes)) = open_dirs.last_mut() {
@@ -112,8 +109,7 @@ fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     if path.is_empty() {
         return out.push_str("{\"dir\":true"); // The root has no key and no indexes.
     }
-    let _ =
-        write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified_index, node.created_index);
+    let _ = write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified_index, node.created_index);
     let _ = write!(out, ",\"key\":{}", quoted(path));
     match node.kind {
         NodeKind::File => _ = write!(out, ",\"value\":{}", quoted(node.value)),

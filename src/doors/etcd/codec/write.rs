@@ -2,8 +2,8 @@
 
 use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::ops::{
-    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step,
-    TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
+    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step, TTL_S_MAX,
+    TXN_MAX, Target, Txn, flag, reply_flag,
 };
 use quorate_realms::reply::Reply;
 use quorate_wire::protobuf::{Value, fields, put_message, put_number};
@@ -100,8 +100,7 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
         None => false,
         Some(Some((op_field::RANGE, get))) => {
             let mut get = fields(get);
-            let is_same_key =
-                get.next().is_some_and(|(number, value)| number == 1 && value.bytes() == put.key);
+            let is_same_key = get.next().is_some_and(|(number, value)| number == 1 && value.bytes() == put.key);
             if !is_same_key || get.next().is_some() || !get.is_valid() {
                 return None;
             }
@@ -126,12 +125,7 @@ pub(crate) mod op_field {
 }
 
 /// Appends a transaction to `nodes`, followed by its nested ones. `budget` limits the operations at this level.
-fn parse_node(
-    message: &[u8],
-    budget: usize,
-    nodes: &mut Vec<Node>,
-    steps: &mut usize,
-) -> Result<u32, Rejection> {
+fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<u32, Rejection> {
     let mut reader = fields(message);
     let mut counts = [0; 4];
     for (number, _) in &mut reader {
@@ -307,8 +301,7 @@ pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
     let mut rest = reply.body;
     steps.any(|(op_field, request)| {
         Reply::decode(&mut rest).is_some_and(|step| {
-            step.flags & reply_flag::PARTIAL != 0
-                || op_field == op_field::TXN && is_txn_partial(request, &step)
+            step.flags & reply_flag::PARTIAL != 0 || op_field == op_field::TXN && is_txn_partial(request, &step)
         })
     })
 }
@@ -340,9 +333,7 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
         op_field::PUT => write_put_response(out, step),
         op_field::DELETE => write_delete_response(out, step),
         _ => {
-            if let (Ok((_, _, options)), Some(parsed)) =
-                (range::parse(request), RangeResult::parse(step.body))
-            {
+            if let (Ok((_, _, options)), Some(parsed)) = (range::parse(request), RangeResult::parse(step.body)) {
                 options.put_response(out, parsed.bytes, parsed.count);
             }
         }
@@ -367,11 +358,7 @@ mod tests {
             put_number(out, 1, u64::from(rarely(rng)));
             put_number(out, 2, if rarely(rng) { rng.below(5) } else { 2 });
             put_bytes(out, 3, key(rng));
-            put_number(
-                out,
-                if rarely(rng) { 4 } else { 6 },
-                if rarely(rng) { u64::MAX } else { rng.below(9) },
-            );
+            put_number(out, if rarely(rng) { 4 } else { 6 }, if rarely(rng) { u64::MAX } else { rng.below(9) });
             put_bytes(out, 64, if rarely(rng) { b"c" } else { b"" });
         });
         for _ in 0..if rarely(rng) { 2 } else { 1 } {

@@ -44,8 +44,7 @@ impl AllEdges<'_> {
     }
 
     fn in_flight(&self, method: Method) -> u64 {
-        let finished =
-            (0..CODE_NAMES.len()).map(|code| self.method_sum(method, |calls| &calls.finished[code])).sum();
+        let finished = (0..CODE_NAMES.len()).map(|code| self.method_sum(method, |calls| &calls.finished[code])).sum();
         self.started(method).saturating_sub(finished)
     }
 
@@ -75,11 +74,7 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
             "Message bytes from clients.",
             edges.sum(|edge| &edge.received_bytes),
         ),
-        (
-            "network_client_grpc_sent_bytes_total",
-            "Message bytes to clients.",
-            edges.sum(|edge| &edge.sent_bytes),
-        ),
+        ("network_client_grpc_sent_bytes_total", "Message bytes to clients.", edges.sum(|edge| &edge.sent_bytes)),
         ("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events)),
         (
             "mvcc_range_total",
@@ -88,11 +83,7 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
         ),
         ("mvcc_txn_total", "Transactions of this member's clients.", succeeded(Method::Txn)),
         ("server_slow_read_indexes_total", "Ranges that took more than half a second.", slow_reads),
-        (
-            "server_learner_promote_successes",
-            "Promotions by this member's clients.",
-            succeeded(Method::MemberPromote),
-        ),
+        ("server_learner_promote_successes", "Promotions by this member's clients.", succeeded(Method::MemberPromote)),
     ] {
         writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
     }
@@ -155,11 +146,7 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
                 "Messages received.",
                 edges.method_sum(method, |calls| &calls.messages_received),
             ),
-            (
-                "grpc_server_msg_sent_total",
-                "Messages sent.",
-                edges.method_sum(method, |calls| &calls.messages_sent),
-            ),
+            ("grpc_server_msg_sent_total", "Messages sent.", edges.method_sum(method, |calls| &calls.messages_sent)),
         ] {
             writer.unprefixed(Kind::Total, name, help, &labels, value);
         }
@@ -172,32 +159,19 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
         for (code, name) in CODE_NAMES.iter().enumerate() {
             labels[0].1 = name;
             let finished = edges.method_sum(method, |calls| &calls.finished[code]);
-            writer.unprefixed(
-                Kind::Total,
-                "grpc_server_handled_total",
-                "Calls completed.",
-                &labels,
-                finished,
-            );
+            writer.unprefixed(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, finished);
         }
     }
     for (kind, count) in ["unary", "stream"].into_iter().zip(requests) {
         let labels = [("client_api_version", "unknown"), ("type", kind)];
-        writer.unprefixed(
-            Kind::Total,
-            "etcd_server_client_requests_total",
-            "Calls of clients.",
-            &labels,
-            count,
-        );
+        writer.unprefixed(Kind::Total, "etcd_server_client_requests_total", "Calls of clients.", &labels, count);
     }
 }
 
 fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let mut totals = BTreeMap::<_, (bool, [u64; 2])>::from([(("health", ""), Default::default())]);
     for edge in edges.0 {
-        for &(page, check, has_passed, [failed, passed]) in
-            edge.probes.lock().expect("the lock is not poisoned").iter()
+        for &(page, check, has_passed, [failed, passed]) in edge.probes.lock().expect("the lock is not poisoned").iter()
         {
             let total = totals.entry((page, check)).or_default();
             *total = (has_passed, [total.1[0] + failed, total.1[1] + passed]);
@@ -231,13 +205,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
         );
         for (status, count) in [("success", passed), ("error", failed)] {
             let labels = [("name", check), ("status", status), ("type", page)];
-            writer.unprefixed(
-                Kind::Total,
-                "etcd_server_healthchecks_total",
-                "Results of the check.",
-                &labels,
-                count,
-            );
+            writer.unprefixed(Kind::Total, "etcd_server_healthchecks_total", "Results of the check.", &labels, count);
         }
     }
 }

@@ -14,11 +14,7 @@ use crate::realm::Totals;
 const ALWAYS_ZERO: [(Kind, &str, &str); 3] = [
     (Kind::Gauge, "etcd_disk_defrag_inflight", "Always 0: there is nothing to defragment."),
     (Kind::Gauge, "etcd_debugging_mvcc_pending_events_total", "Always 0: events are not queued."),
-    (
-        Kind::Total,
-        "etcd_server_heartbeat_send_failures_total",
-        "Always 0: heartbeats never wait for the disk.",
-    ),
+    (Kind::Total, "etcd_server_heartbeat_send_failures_total", "Always 0: heartbeats never wait for the disk."),
 ];
 
 /// The node's state at the time of a scrape.
@@ -80,30 +76,14 @@ impl Scrape {
             ("server_has_leader", "1 if this node has a leader.", u64::from(self.has_leader)),
             ("server_is_leader", "1 on the leader.", u64::from(self.is_leader)),
             ("server_is_learner", "1 on a learner.", u64::from(self.is_learner)),
-            (
-                "server_proposals_committed_total",
-                "Batches of the log that this node has applied.",
-                self.applied_index,
-            ),
-            (
-                "server_proposals_applied_total",
-                "Batches of the log that this node has applied.",
-                self.applied_index,
-            ),
+            ("server_proposals_committed_total", "Batches of the log that this node has applied.", self.applied_index),
+            ("server_proposals_applied_total", "Batches of the log that this node has applied.", self.applied_index),
             ("mvcc_db_total_size_in_bytes", "Size of the keys and their history.", size),
-            (
-                "mvcc_db_total_size_in_use_in_bytes",
-                "Equal to the total size: there is no fragmentation.",
-                size,
-            ),
+            ("mvcc_db_total_size_in_use_in_bytes", "Equal to the total size: there is no fragmentation.", size),
             ("server_quota_backend_bytes", "The size quota, or 0 for no limit.", self.quota),
             ("debugging_mvcc_keys_total", "Number of keys.", self.keys),
             ("debugging_mvcc_current_revision", "The newest revision.", self.revision),
-            (
-                "debugging_mvcc_compact_revision",
-                "The revision of the last compaction.",
-                self.compact_revision,
-            ),
+            ("debugging_mvcc_compact_revision", "The revision of the last compaction.", self.compact_revision),
         ] {
             writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
         }
@@ -118,11 +98,7 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     for (name, help, value) in [
         ("mvcc_put_total", "Keys that were put.", activity.puts),
         ("mvcc_delete_total", "Keys that were deleted.", activity.deletions),
-        (
-            "debugging_mvcc_db_compaction_keys_total",
-            "Versions that compactions have freed.",
-            activity.freed_versions,
-        ),
+        ("debugging_mvcc_db_compaction_keys_total", "Versions that compactions have freed.", activity.freed_versions),
         ("debugging_lease_granted_total", "Leases that were granted.", granted),
         ("debugging_lease_renewed_total", "Renewals of leases.", activity.leases_renewed),
         ("debugging_lease_revoked_total", "Leases that were revoked or have expired.", activity.leases_ended),
@@ -130,24 +106,11 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     ] {
         writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
     }
-    writer.unprefixed_gauge(
-        "etcd_debugging_mvcc_total_put_size_in_bytes",
-        "Bytes of all puts.",
-        activity.put_bytes,
-    );
-    writer.unprefixed_gauge(
-        "etcd_debugging_auth_revision",
-        "The revision of users and roles.",
-        auth_revision,
-    );
+    writer.unprefixed_gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of all puts.", activity.put_bytes);
+    writer.unprefixed_gauge("etcd_debugging_auth_revision", "The revision of users and roles.", auth_revision);
     let bucket = |class: usize| ((1u64 << class) as f64, activity.leases_granted[..=class].iter().sum());
     let ttls = ((0..TTL_BUCKETS - 1).map(bucket).collect(), granted, activity.ttl_sum_s as f64);
-    writer.cumulative_histogram(
-        "etcd_debugging_lease_ttl_total",
-        "The TTLs of granted leases, in seconds.",
-        &[],
-        ttls,
-    );
+    writer.cumulative_histogram("etcd_debugging_lease_ttl_total", "The TTLs of granted leases, in seconds.", &[], ttls);
 }
 
 /// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
@@ -158,9 +121,7 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
     }
     let commit_help = "Time that a batch waits until it is applied.";
     writer.etcd_histogram("etcd_disk_backend_commit_duration_seconds", commit_help, &node.apply_latency);
-    for name in
-        ["etcd_debugging_snap_save_total_duration_seconds", "etcd_snap_db_save_total_duration_seconds"]
-    {
+    for name in ["etcd_debugging_snap_save_total_duration_seconds", "etcd_snap_db_save_total_duration_seconds"] {
         let durations = Buckets::aggregate(std::iter::once(&*node.checkpoints));
         writer.cumulative_histogram(name, "Time that a checkpoint takes, beside the writes.", &[], durations);
     }
@@ -168,30 +129,10 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
     let slow_applies = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
     for (kind, name, help, value) in [
         (Kind::Gauge, "server_proposals_pending", "Pending writes.", totals.writes_pending),
-        (
-            Kind::Total,
-            "server_proposals_failed_total",
-            "Writes with an unknown outcome.",
-            totals.writes_unknown,
-        ),
-        (
-            Kind::Total,
-            "server_read_indexes_failed_total",
-            "Reads that no quorum confirmed.",
-            totals.reads_failed,
-        ),
-        (
-            Kind::Total,
-            "server_slow_apply_total",
-            "Batches that waited more than 100 ms to be applied.",
-            slow_applies,
-        ),
-        (
-            Kind::Gauge,
-            "disk_wal_write_bytes_total",
-            "Bytes of log that this node has applied.",
-            totals.disk_bytes,
-        ),
+        (Kind::Total, "server_proposals_failed_total", "Writes with an unknown outcome.", totals.writes_unknown),
+        (Kind::Total, "server_read_indexes_failed_total", "Reads that no quorum confirmed.", totals.reads_failed),
+        (Kind::Total, "server_slow_apply_total", "Batches that waited more than 100 ms to be applied.", slow_applies),
+        (Kind::Gauge, "disk_wal_write_bytes_total", "Bytes of log that this node has applied.", totals.disk_bytes),
         (
             Kind::Gauge,
             "server_snapshot_apply_in_progress_total",
@@ -206,8 +147,7 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
 }
 
 fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, id: NodeId) {
-    let [local_id, peer_id] =
-        [scrape.member, member_id(scrape.cluster, id.0)].map(|member| format!("{member:x}"));
+    let [local_id, peer_id] = [scrape.member, member_id(scrape.cluster, id.0)].map(|member| format!("{member:x}"));
     let link_labels = [("Local", &*local_id), ("Remote", &*peer_id)];
     writer.unprefixed(Kind::Gauge, "etcd_network_known_peers", "1 for each member.", &link_labels, 1);
     if peer_id == local_id {
@@ -225,20 +165,8 @@ fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, i
     );
     for (kind, name, help, labels, value) in [
         (Kind::Gauge, "active_peers", "1 while the link is up.", &link_labels[..], &traffic.is_up),
-        (
-            Kind::Total,
-            "disconnected_peers_total",
-            "Times that the link was lost.",
-            &link_labels,
-            &traffic.links_lost,
-        ),
-        (
-            Kind::Total,
-            "peer_sent_failures_total",
-            "Times that the link was lost.",
-            &to_label,
-            &traffic.links_lost,
-        ),
+        (Kind::Total, "disconnected_peers_total", "Times that the link was lost.", &link_labels, &traffic.links_lost),
+        (Kind::Total, "peer_sent_failures_total", "Times that the link was lost.", &to_label, &traffic.links_lost),
         (Kind::Total, "peer_sent_bytes_total", "Bytes to the member.", &to_label, &traffic.bytes_out),
         (Kind::Total, "peer_received_bytes_total", "Bytes from the member.", &from_label, &traffic.bytes_in),
     ] {

@@ -60,10 +60,8 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Option<AuthOp> 
         Method::UserAdd => {
             // No hashing is needed if the client sends a hash or creates a user without a password.
             let options = fields(message).find(|(number, _)| *number == 3).map(|(_, value)| value.bytes());
-            let no_password =
-                options.is_some_and(|options| fields(options).any(|(_, value)| value.number() != 0));
-            let hash =
-                fields(message).find(|(number, _)| *number == 4).map(|(_, value)| value.bytes().to_vec());
+            let no_password = options.is_some_and(|options| fields(options).any(|(_, value)| value.number() != 0));
+            let hash = fields(message).find(|(number, _)| *number == 4).map(|(_, value)| value.bytes().to_vec());
             return (no_password || hash.is_some())
                 .then(|| AuthOp::UserAdd { name: first, hash: hash.unwrap_or_default() });
         }
@@ -80,10 +78,7 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Option<AuthOp> 
         Method::RoleDelete => AuthOp::RoleDelete { name: first },
         Method::RoleGrantPermission => {
             let field = fields(message).find(|(number, _)| *number == 2);
-            AuthOp::RoleGrant {
-                name: first,
-                permission: field.map(|(_, value)| parse_permission(value.bytes())),
-            }
+            AuthOp::RoleGrant { name: first, permission: field.map(|(_, value)| parse_permission(value.bytes())) }
         }
         Method::RoleRevokePermission => AuthOp::RoleRevoke { name: first, key: second, end: third },
         Method::Authenticate => AuthOp::GetPasswordHash { name: first },
@@ -128,10 +123,8 @@ impl Session {
                 (None, None) => (0, Some(resolve_token_op(token))),
                 (None, Some(jwt)) => {
                     cx.spend(SIGNATURE_COST);
-                    let lookup_user = |claims: Claims| AuthOp::LookupUser {
-                        name: claims.username.into_bytes(),
-                        hash: None,
-                    };
+                    let lookup_user =
+                        |claims: Claims| AuthOp::LookupUser { name: claims.username.into_bytes(), hash: None };
                     (0, Some(jwt.verify(token).map_or_else(|| resolve_token_op(token), lookup_user)))
                 }
             },
@@ -159,15 +152,8 @@ impl Session {
         Ok(())
     }
 
-    pub(crate) fn submit_job(
-        &mut self,
-        door: &mut Etcd,
-        cx: &Cx<'_>,
-        stream: u32,
-        job: Job,
-    ) -> Result<(), Rejection> {
-        let (address, caller) =
-            (self.remote_ip, Caller { edge_index: door.edge_index, conn: cx.conn, stream });
+    pub(crate) fn submit_job(&mut self, door: &mut Etcd, cx: &Cx<'_>, stream: u32, job: Job) -> Result<(), Rejection> {
+        let (address, caller) = (self.remote_ip, Caller { edge_index: door.edge_index, conn: cx.conn, stream });
         let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         match door.passwords.submit(address, caller, call.job.insert(job.into())) {
             true => Ok(()),
@@ -199,8 +185,7 @@ impl Session {
 
     /// Handles a result of the password thread. `issues_jwt` is true if this node issues JWTs.
     pub fn on_job_done(&mut self, cx: &mut Cx<'_>, stream: u32, hash: Option<Vec<u8>>, issues_jwt: bool) {
-        if self.conn().http_streams.contains_key(&stream) && self.on_metrics_page(cx, stream, hash.as_deref())
-        {
+        if self.conn().http_streams.contains_key(&stream) && self.on_metrics_page(cx, stream, hash.as_deref()) {
             return;
         }
         let Some(call) = self.conn().server.call_mut(stream) else { return };
@@ -280,8 +265,7 @@ pub fn put_reply(out: &mut Vec<u8>, method: Method, body: &[u8]) {
         }
         Method::RoleGet => {
             while let Some(kind) = reader.take(1) {
-                let (key, end) =
-                    (reader.take_string().unwrap_or_default(), reader.take_string().unwrap_or_default());
+                let (key, end) = (reader.take_string().unwrap_or_default(), reader.take_string().unwrap_or_default());
                 put_message(out, 2, |out| {
                     put_number(out, 1, u64::from(kind[0]));
                     put_bytes(out, 2, key);

@@ -71,8 +71,7 @@ impl Session {
                 if let Some(error) = options.stream_error() {
                     return Err(error);
                 }
-                let consistency =
-                    if options.serializable { Consistency::Local } else { Consistency::Linearizable };
+                let consistency = if options.serializable { Consistency::Local } else { Consistency::Linearizable };
                 request_view(cx, consistency, token, key, end);
                 self.store_request(stream, message);
             }
@@ -125,8 +124,7 @@ impl Session {
             }
             Method::MemberList => {
                 let is_linearizable = number_in(message, 1) != 0;
-                let consistency =
-                    if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
+                let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
                 // Only valid users may list members. The query for lease 0 serves as that check.
                 let query = Query::Lease { lease: 0, keys: false, from: Vec::new() }.encode();
                 cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
@@ -317,19 +315,13 @@ impl Session {
         let mut running = 0;
         for (_, call) in self.conn().server.calls_mut() {
             cx.spend(quorate_base::work::RECORD_COST / 8);
-            running +=
-                usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)));
+            running += usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)));
         }
         running
     }
 
     /// Continues a call when the read view that it requested arrives.
-    pub(crate) fn on_view(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        view: &Arc<ReadView>,
-    ) -> Result<(), Rejection> {
+    pub(crate) fn on_view(&mut self, cx: &mut Cx<'_>, stream: u32, view: &Arc<ReadView>) -> Result<(), Rejection> {
         let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         if let Phase::RangeScan(scan) = &mut call.phase {
             scan.resume(view)?;
@@ -393,9 +385,8 @@ impl Session {
             rejection => return Err(rejection.into()),
         }
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
-        let word = |offset: usize| {
-            u64::from_le_bytes(fixed_fields[offset..offset + 8].try_into().expect("eight bytes"))
-        };
+        let word =
+            |offset: usize| u64::from_le_bytes(fixed_fields[offset..offset + 8].try_into().expect("eight bytes"));
         let next_key = &rest[rest.len().saturating_sub((word(24) >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
         // Collect the keys by appending them to the stored request, under an unused field number.
@@ -451,10 +442,8 @@ fn lease_query(request: &[u8], start_key: Vec<u8>) -> Vec<u8> {
 
 /// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
 pub(super) fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
-    let is_self_validating = matches!(
-        method,
-        Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream
-    );
+    let is_self_validating =
+        matches!(method, Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream);
     let schema = schema::request(method).filter(|_| !is_self_validating);
     let result = schema.map_or(Ok(()), |schema| json::validate(schema, message));
     result.map_err(|error| grpc::unmarshal_error(method.is_bidi_stream(), error))

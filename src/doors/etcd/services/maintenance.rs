@@ -41,9 +41,7 @@ fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
 
 /// Adds one slice of the history to a hash at `revision`. Returns true when the hash is complete.
 pub fn hash_slice(view: &ReadView, cursor: &mut HistoryCursor, hash: &mut HashKv, revision: u64) -> bool {
-    let add = |key_change: &KeyChange<'_>| {
-        hash.add(&to_bolt_change(key_change), || key_change.is_current_at(revision))
-    };
+    let add = |key_change: &KeyChange<'_>| hash.add(&to_bolt_change(key_change), || key_change.is_current_at(revision));
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), add)
 }
 
@@ -58,8 +56,7 @@ impl Session {
                     return false;
                 }
                 let header = Header::new(cx.cluster_view());
-                let is_hash_only =
-                    self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Hash);
+                let is_hash_only = self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Hash);
                 self.respond(cx, stream, |out| {
                     header.put(out, view.revision());
                     put_number(out, 2, u64::from(hash.finish()));
@@ -113,21 +110,20 @@ impl Session {
             writer.begin_bucket(records::KEY);
         }
         let (mut key, mut value) = (Vec::new(), Vec::new());
-        let is_last =
-            scan.view.walk(&mut scan.cursor, &mut scan.view.visit_budget(CHANGES_PER_TURN), |key_change| {
-                let change = to_bolt_change(key_change);
-                key.clear();
-                value.clear();
-                change.put_key(&mut key);
-                change.put_value(&mut value);
-                writer.put(&key, &value);
-            });
+        let is_last = scan.view.walk(&mut scan.cursor, &mut scan.view.visit_budget(CHANGES_PER_TURN), |key_change| {
+            let change = to_bolt_change(key_change);
+            key.clear();
+            value.clear();
+            change.put_key(&mut key);
+            change.put_value(&mut value);
+            writer.put(&key, &value);
+        });
         if !is_last {
             let ready_len = writer.output().len() / CHUNK_SIZE * CHUNK_SIZE;
             let chunks: Vec<u8> = writer.output().drain(..ready_len).collect();
-            chunks.chunks(CHUNK_SIZE).for_each(|chunk| {
-                self.send_chunk(cx, stream, chunk, &mut remaining, &export.storage_version)
-            });
+            chunks
+                .chunks(CHUNK_SIZE)
+                .for_each(|chunk| self.send_chunk(cx, stream, chunk, &mut remaining, &export.storage_version));
             scan.pass = HistoryPass::Write(export, writer, remaining);
             return false;
         }
@@ -135,9 +131,8 @@ impl Session {
         match writer.finish() {
             Ok(rest) => {
                 let (rest, checksum) = rest.split_at(rest.len().saturating_sub(CHECKSUM_SIZE));
-                rest.chunks(CHUNK_SIZE).for_each(|chunk| {
-                    self.send_chunk(cx, stream, chunk, &mut remaining, &export.storage_version)
-                });
+                rest.chunks(CHUNK_SIZE)
+                    .for_each(|chunk| self.send_chunk(cx, stream, chunk, &mut remaining, &export.storage_version));
                 self.send_chunk(cx, stream, checksum, &mut remaining, &export.storage_version);
                 self.finish_call(cx, stream);
             }
@@ -146,14 +141,7 @@ impl Session {
         true
     }
 
-    fn send_chunk(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        chunk: &[u8],
-        remaining: &mut u64,
-        storage_version: &str,
-    ) {
+    fn send_chunk(&mut self, cx: &mut Cx<'_>, stream: u32, chunk: &[u8], remaining: &mut u64, storage_version: &str) {
         *remaining = remaining.saturating_sub(chunk.len() as u64);
         self.send_message(cx, stream, |out| {
             put_number(out, 2, *remaining);

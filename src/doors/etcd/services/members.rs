@@ -40,9 +40,8 @@ pub fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
 /// Picks an unused node id. Avoids the ids of removed members if possible, because their disks might come back.
 fn unused_node_id(cluster_view: &ClusterView, announcements: &[u8]) -> Option<NodeId> {
     let is_member = |node: &NodeId| cluster_view.members.iter().any(|member| member.node == *node);
-    let is_known = |node: &NodeId| {
-        Announcement::decode_all(announcements).any(|announcement| announcement.node == *node)
-    };
+    let is_known =
+        |node: &NodeId| Announcement::decode_all(announcements).any(|announcement| announcement.node == *node);
     let free_ids = || (1..=u8::MAX).map(NodeId).filter(|node| !is_member(node));
     free_ids().find(|node| !is_known(node)).or_else(|| free_ids().next())
 }
@@ -72,9 +71,7 @@ fn parse_change(
     Ok(match method {
         Method::MemberRemove => MemberChange::Remove { node },
         Method::MemberPromote => MemberChange::Promote { node },
-        Method::MemberUpdate => {
-            MemberChange::UpdateAddress { node, address: parse_peer_address(message, 2)? }
-        }
+        Method::MemberUpdate => MemberChange::UpdateAddress { node, address: parse_peer_address(message, 2)? },
         _ => MemberChange::TransferLeadership { node },
     })
 }
@@ -138,8 +135,7 @@ impl Session {
             }
         }
         cx.change_members(change.clone(), u64::from(stream));
-        call.phase =
-            Phase::MemberChange(Box::new(PendingChange { change, announcements: announcements.to_vec() }));
+        call.phase = Phase::MemberChange(Box::new(PendingChange { change, announcements: announcements.to_vec() }));
         Ok(())
     }
 
@@ -182,9 +178,7 @@ impl Session {
                 MemberChange::Add { node, .. } => {
                     let added = cluster_view.members.iter().find(|member| member.node == node);
                     added.into_iter().for_each(|added| {
-                        put_message(out, 2, |out| {
-                            put_member(out, header.cluster, added, scheme, &announcements)
-                        })
+                        put_message(out, 2, |out| put_member(out, header.cluster, added, scheme, &announcements))
                     });
                     put_members(out, 3, &cluster_view, scheme, &announcements);
                 }
@@ -210,9 +204,7 @@ mod tests {
         };
         assert_eq!(parse(&["http://10.0.0.7:2380"]), Ok("10.0.0.7:2380".to_owned()));
         assert_eq!(parse(&["https://[::1]:2380"]), Ok("[::1]:2380".to_owned()));
-        for invalid_urls in
-            [&[][..], &["10.0.0.7:2380"], &["http://10.0.0.7"], &["http://10.0.0.7:2380/path"]]
-        {
+        for invalid_urls in [&[][..], &["10.0.0.7:2380"], &["http://10.0.0.7"], &["http://10.0.0.7:2380/path"]] {
             assert_eq!(
                 parse(invalid_urls),
                 Err("etcdserver: given member URLs are invalid".to_owned()),
@@ -225,11 +217,8 @@ mod tests {
     #[test]
     fn strict_check_counts_only_healthy_links() {
         let member = |node| Member { node: NodeId(node), is_voter: node < 4, address: String::new() };
-        let cluster_view = ClusterView {
-            node_id: NodeId(1),
-            members: (1..=4).map(member).collect(),
-            ..ClusterView::default()
-        };
+        let cluster_view =
+            ClusterView { node_id: NodeId(1), members: (1..=4).map(member).collect(), ..ClusterView::default() };
         let add = MemberChange::Add { node: NodeId(5), address: String::new(), is_voter: false };
         let remove = |node| MemberChange::Remove { node: NodeId(node) };
         let changes = [add, remove(1), remove(2), remove(3), remove(4)];
@@ -239,12 +228,8 @@ mod tests {
             (Some(Nanos(1)), [false, false, false, false, true]),
             (None, [false, false, false, true, true]),
         ] {
-            let link_uptime =
-                |node: NodeId| [Some(HEALTH_INTERVAL), third_uptime, None][usize::from(node.0) - 2];
-            assert_eq!(
-                changes.each_ref().map(|change| keeps_majority(&cluster_view, change, link_uptime)),
-                allowed
-            );
+            let link_uptime = |node: NodeId| [Some(HEALTH_INTERVAL), third_uptime, None][usize::from(node.0) - 2];
+            assert_eq!(changes.each_ref().map(|change| keeps_majority(&cluster_view, change, link_uptime)), allowed);
         }
     }
 

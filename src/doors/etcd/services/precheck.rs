@@ -24,10 +24,8 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec
     validate(method, message)?;
     let payload = match method {
         Method::Put | Method::Txn => {
-            let payload = write::encode_command(
-                if method == Method::Put { op_field::PUT } else { op_field::TXN },
-                message,
-            )?;
+            let payload =
+                write::encode_command(if method == Method::Put { op_field::PUT } else { op_field::TXN }, message)?;
             check_size(message)?;
             payload
         }
@@ -123,9 +121,7 @@ impl Session {
         cx.user = call.user;
         match PrecheckResult::decode(response).ok_or(malformed_reply())? {
             PrecheckResult::Reply(reply) => return self.on_write_reply(door, cx, stream, false, reply),
-            PrecheckResult::Writer { auth_revision } => {
-                self.conn().verified_writer = Some((cx.user, auth_revision))
-            }
+            PrecheckResult::Writer { auth_revision } => self.conn().verified_writer = Some((cx.user, auth_revision)),
             PrecheckResult::Permitted => {}
         }
         let can_skip = self.can_skip_precheck(cx);

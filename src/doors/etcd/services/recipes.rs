@@ -134,11 +134,7 @@ impl Session {
             };
             let mut message = Vec::new();
             put_bytes(&mut message, 1, &recipe.name);
-            put_number(
-                &mut message,
-                2,
-                u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?),
-            );
+            put_number(&mut message, 2, u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?));
             put_bytes(&mut message, 3, &recipe.value);
             return self.check_and_execute(door, cx, stream, method, &message);
         }
@@ -148,19 +144,13 @@ impl Session {
             (recipe.create_revision, recipe.is_creator) = (reply.revision, true);
         } else if let Some(existing) = step_reply.and_then(|step| RangeResult::parse(step.body)?.first()) {
             recipe.create_revision = existing.create_revision;
-            let is_campaign =
-                self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Campaign);
+            let is_campaign = self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Campaign);
             if is_campaign && existing.value != recipe.value {
                 // A repeated campaign updates the candidate's value.
                 propose(
                     cx,
                     TOKEN_IGNORED,
-                    txn_if_created_at(
-                        &recipe.key,
-                        existing.create_revision,
-                        vec![recipe.put_step()],
-                        Vec::new(),
-                    ),
+                    txn_if_created_at(&recipe.key, existing.create_revision, vec![recipe.put_step()], Vec::new()),
                 )?;
             }
         }
@@ -193,10 +183,8 @@ impl Session {
             return self.on_leader(door, cx, stream, recipe, reply, &result);
         }
         for record in Record::decode_all(result.bytes) {
-            recipe.found_own_key |=
-                record.create_revision == recipe.create_revision && record.key == recipe.key;
-            let is_newest =
-                recipe.predecessor.as_ref().is_none_or(|(create, _)| record.create_revision > *create);
+            recipe.found_own_key |= record.create_revision == recipe.create_revision && record.key == recipe.key;
+            let is_newest = recipe.predecessor.as_ref().is_none_or(|(create, _)| record.create_revision > *create);
             if record.create_revision < recipe.create_revision && is_newest {
                 recipe.predecessor = Some((record.create_revision, record.key.to_vec()));
             }
@@ -242,12 +230,9 @@ impl Session {
         reply: &Reply<'_>,
         result: &RangeResult<'_>,
     ) -> Result<(), Rejection> {
-        let is_observe =
-            self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Observe);
-        let scan = recipe
-            .leader_scan
-            .take()
-            .unwrap_or(LeaderScan { revision: reply.revision, ..LeaderScan::default() });
+        let is_observe = self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Observe);
+        let scan =
+            recipe.leader_scan.take().unwrap_or(LeaderScan { revision: reply.revision, ..LeaderScan::default() });
         let oldest = Record::decode_all(&scan.oldest)
             .chain(Record::decode_all(result.bytes))
             .min_by_key(|record| record.create_revision);
@@ -268,8 +253,8 @@ impl Session {
             });
             return Ok(());
         }
-        if let Some(oldest) = oldest
-            .filter(|oldest| (oldest.key, oldest.mod_revision) != (&recipe.last_sent.0, recipe.last_sent.1))
+        if let Some(oldest) =
+            oldest.filter(|oldest| (oldest.key, oldest.mod_revision) != (&recipe.last_sent.0, recipe.last_sent.1))
         {
             recipe.last_sent = (oldest.key.to_vec(), oldest.mod_revision);
             self.send_message(cx, stream, |out| {
@@ -293,9 +278,7 @@ impl Session {
         let has_watch = recipe.watch_number != 0;
         recipe.step = RecipeStep::Waiting;
         self.store_recipe(stream, recipe);
-        has_watch
-            .then_some(())
-            .ok_or(rpc_error(code::RESOURCE_EXHAUSTED, "too many watches: see the server's limits"))
+        has_watch.then_some(()).ok_or(rpc_error(code::RESOURCE_EXHAUSTED, "too many watches: see the server's limits"))
     }
 }
 
@@ -323,10 +306,8 @@ impl Etcd {
         self.last_pending_key_id = self.last_pending_key_id.wrapping_add(1);
         let token = TOKEN_RECIPE_KEY | u64::from(self.last_pending_key_id);
         cx.write_for_door::<Session>(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
-        self.pending_keys.insert(
-            self.last_pending_key_id,
-            PendingKey { conn: cx.conn, stream, user: cx.user, key: key.to_vec() },
-        );
+        self.pending_keys
+            .insert(self.last_pending_key_id, PendingKey { conn: cx.conn, stream, user: cx.user, key: key.to_vec() });
         Ok(())
     }
 }

@@ -11,39 +11,24 @@ use crate::state::renewals::{Renewal, RenewalBatcher};
 use crate::state::session::Session;
 
 impl RenewalBatcher {
-    pub fn on_outcome(
-        &mut self,
-        token: u64,
-        outcome: Outcome<'_>,
-        sessions: &mut impl SessionAccess<Session>,
-    ) {
+    pub fn on_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         let batch = self.pending.remove(&token).unwrap_or_default();
         let reply = match outcome {
-            Outcome::Done { mut reply, .. } => {
-                Reply::decode(&mut reply).filter(|reply| reply.status == Status::Ok)
-            }
+            Outcome::Done { mut reply, .. } => Reply::decode(&mut reply).filter(|reply| reply.status == Status::Ok),
             Outcome::Unknown => None,
         };
         let mut ttls = reply.map_or(&[][..], |reply| reply.body.as_chunks::<8>().0).iter();
         for Renewal { lease, conn, stream, .. } in batch {
             let ttl_s = ttls.next().map(|ttl_s| u64::from_le_bytes(*ttl_s));
             let revision = reply.map_or(0, |reply| reply.revision);
-            sessions
-                .with_session(conn, |session, cx| session.send_renewal(cx, stream, lease, revision, ttl_s));
+            sessions.with_session(conn, |session, cx| session.send_renewal(cx, stream, lease, revision, ttl_s));
         }
     }
 }
 
 impl Session {
     /// Responds to a renewal. `ttl_s` is 0 if the lease does not exist, and `None` if the outcome is unknown.
-    pub fn send_renewal(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        lease: u64,
-        revision: u64,
-        ttl_s: Option<u64>,
-    ) {
+    pub fn send_renewal(&mut self, cx: &mut Cx<'_>, stream: u32, lease: u64, revision: u64, ttl_s: Option<u64>) {
         let Some(call) = self.conn().server.call_mut(stream) else { return };
         call.pending_renewals = call.pending_renewals.saturating_sub(1);
         let Some(ttl_s) = ttl_s else { return self.reject(cx, stream, &TIMED_OUT) };

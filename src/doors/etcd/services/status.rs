@@ -96,8 +96,7 @@ impl Session {
                 put_field(out, 8, b"etcdserver: no leader");
             }
             for Alarm { kind, member } in totals.alarms() {
-                let name =
-                    ALARMS.iter().find(|(alarm_kind, _)| *alarm_kind == kind).map_or("", |(_, name)| name);
+                let name = ALARMS.iter().find(|(alarm_kind, _)| *alarm_kind == kind).map_or("", |(_, name)| name);
                 let member_prefix = if member == 0 { String::new() } else { format!("memberID:{member} ") };
                 put_field(out, 8, format!("{member_prefix}alarm:{name}").as_bytes());
             }

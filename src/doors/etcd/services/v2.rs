@@ -79,8 +79,7 @@ impl Session {
                 cx.read(RealmId::Core, Consistency::Local, token, |out| out.push(core::ANNOUNCEMENTS));
             }
             "/v2/stats/store" => {
-                let query =
-                    Query { kind: QueryKind::Stats, flags: 0, path: b"", wait_index: 0, live_index: 0 };
+                let query = Query { kind: QueryKind::Stats, flags: 0, path: b"", wait_index: 0, live_index: 0 };
                 cx.read(RealmId::V2, Consistency::Local, token, |out| query.encode(out));
             }
             "/v2/stats/self" => {
@@ -97,21 +96,13 @@ impl Session {
                 let stats = json!({ "leader": member_name(cluster_view, local_id), "followers": {} });
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
-            "/v2/stats/leader" => {
-                self.respond_http(cx, stream, 403, JSON, "{\"message\":\"not current leader\"}\n")
-            }
+            "/v2/stats/leader" => self.respond_http(cx, stream, 403, JSON, "{\"message\":\"not current leader\"}\n"),
             _ => self.respond_http(cx, stream, 404, TEXT, "404 page not found\n"),
         }
     }
 
     /// Handles a realm's reply. `bytes` is `None` if the outcome is unknown.
-    pub(crate) fn on_v2_reply(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        bytes: Option<&[u8]>,
-    ) {
+    pub(crate) fn on_v2_reply(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: Option<&[u8]>) {
         let Some(V2Request { request, watch_start_index, target, .. }) = self.v2_request(stream) else {
             return;
         };
@@ -156,14 +147,7 @@ impl Session {
     }
 
     /// Sends the next event of a watch, or registers the watch as a waiter if there is no event yet.
-    fn on_event(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        reply: &Reply<'_>,
-        event: Option<Event<'_>>,
-    ) {
+    fn on_event(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: &Reply<'_>, event: Option<Event<'_>>) {
         let Some(v2) = self.v2_request(stream) else { return };
         let waiter = v2.waiter(cx.conn, stream);
         let Some(KeyRequest::Wait { wait_index, is_stream, .. }) = &mut v2.request else { return };
@@ -196,8 +180,7 @@ impl Session {
 
     /// Queries the next event of a watch.
     pub(crate) fn poll_v2_watch(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let Some(V2Request { request: Some(request), watch_start_index, .. }) = self.v2_request(stream)
-        else {
+        let Some(V2Request { request: Some(request), watch_start_index, .. }) = self.v2_request(stream) else {
             return;
         };
         let Some(query) = request.query(watch_start_index.unwrap_or(0)) else { return };
@@ -212,8 +195,7 @@ impl Session {
         let leader = cluster_view.leader.map(|leader| member_name(cluster_view, leader));
         match path {
             "/v2/machines" => {
-                let urls =
-                    members.iter().flat_map(|member| member["clientURLs"].as_array().into_iter().flatten());
+                let urls = members.iter().flat_map(|member| member["clientURLs"].as_array().into_iter().flatten());
                 let urls: Vec<&str> = urls.filter_map(Value::as_str).collect();
                 self.respond_http(cx, stream, 200, TEXT, &urls.join(", "));
             }
@@ -221,12 +203,10 @@ impl Session {
                 self.add_headers(stream, vec![cluster_header(cx)]);
                 self.respond_http(cx, stream, 200, JSON, &format!("{}\n", json!({ "members": members })));
             }
-            "/v2/members/leader" => {
-                match members.iter().find(|member| member["id"].as_str() == leader.as_deref()) {
-                    Some(leader) => self.respond_http(cx, stream, 200, JSON, &format!("{leader}\n")),
-                    None => self.respond_http(cx, stream, 503, JSON, "{\"message\":\"During election\"}\n"),
-                }
-            }
+            "/v2/members/leader" => match members.iter().find(|member| member["id"].as_str() == leader.as_deref()) {
+                Some(leader) => self.respond_http(cx, stream, 200, JSON, &format!("{leader}\n")),
+                None => self.respond_http(cx, stream, 503, JSON, "{\"message\":\"During election\"}\n"),
+            },
             _ => {
                 let (words, _) = reply.body.as_chunks::<8>();
                 let mut words = words.iter().map(|word| u64::from_le_bytes(*word));

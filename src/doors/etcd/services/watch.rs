@@ -6,9 +6,7 @@ use quorate_door::watch::{Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, W
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, KEY_MAX, Record};
 use quorate_realms::reply::{Reply, Status};
-use quorate_wire::protobuf::{
-    Value, fields, number_in, put_bytes, put_message, put_number, put_varint, take_varint,
-};
+use quorate_wire::protobuf::{Value, fields, number_in, put_bytes, put_message, put_number, put_varint, take_varint};
 
 use crate::codec::grpc;
 use crate::codec::records::{Header, put_event};
@@ -63,10 +61,7 @@ impl Session {
                 if let Some(number) = watches.ids.remove(&(stream, id)) {
                     self.drop_watch(number);
                     door.watches.cancel(self, number);
-                    self.defer(
-                        cx,
-                        DeferredResponse::Canceled { stream, id, created: false, reason: "".into() },
-                    );
+                    self.defer(cx, DeferredResponse::Canceled { stream, id, created: false, reason: "".into() });
                 }
             }
             Some(_) => {
@@ -93,10 +88,7 @@ impl Session {
             ""
         };
         if !error.is_empty() {
-            return self.defer(
-                cx,
-                DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() },
-            );
+            return self.defer(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() });
         }
         if watch.id == 0 {
             let Some(call) = self.conn().server.call_mut(stream) else { return };
@@ -150,14 +142,8 @@ impl Session {
         let watch = WatchState { stream, id: number as i64, is_internal: true, ..WatchState::default() };
         watches.ids.insert((stream, watch.id), number);
         watches.by_number.insert(number, watch);
-        let request = WatchRequest {
-            key,
-            end,
-            revision: revision + 1,
-            sub_revision: 0,
-            with_previous: false,
-            user: cx.user,
-        };
+        let request =
+            WatchRequest { key, end, revision: revision + 1, sub_revision: 0, with_previous: false, user: cx.user };
         if !door.watches.open(self, cx, number, &request, Consistency::Local) {
             self.drop_watch(number);
             door.metrics.limits.watches_refused.add(1);
@@ -196,8 +182,7 @@ impl Session {
             return;
         }
         let wants_progress = watches.by_number.values().any(|watch| watch.progress_notify);
-        watches.next_progress_at =
-            if wants_progress { cx.now.plus(door.config.progress_interval) } else { Nanos(0) };
+        watches.next_progress_at = if wants_progress { cx.now.plus(door.config.progress_interval) } else { Nanos(0) };
         if wants_progress {
             read_revision(cx, TOKEN_TICK);
         }
@@ -233,8 +218,7 @@ impl Session {
                 Some(DeferredResponse::Progress { stream, last_number }) => {
                     // The client applies the revision to all confirmed watches, including those confirmed after its request.
                     let watches = &self.conn().watches;
-                    let is_covered =
-                        |number: &u64| *number <= last_number || watches.by_number[number].is_created;
+                    let is_covered = |number: &u64| *number <= last_number || watches.by_number[number].is_created;
                     let ids = watches.ids.range((stream, i64::MIN)..=(stream, i64::MAX));
                     let numbers: Vec<u64> = ids.map(|(_, number)| *number).filter(is_covered).collect();
                     let is_live = |number: &u64| door.watches.is_live(&self.watch_set, *number, revision);
@@ -307,13 +291,7 @@ struct CreateRequest<'a> {
 }
 
 /// Appends a `WatchResponse`: the header, the id, and the fields that `write` appends.
-fn put_response(
-    out: &mut Vec<u8>,
-    header: &Header,
-    revision: u64,
-    id: i64,
-    write: impl FnOnce(&mut Vec<u8>),
-) {
+fn put_response(out: &mut Vec<u8>, header: &Header, revision: u64, id: i64, write: impl FnOnce(&mut Vec<u8>)) {
     header.put(out, revision);
     put_number(out, 2, id as u64);
     write(out);
@@ -387,9 +365,7 @@ impl Watcher for Session {
         }
         let (stream, id) = (watch.stream, watch.id);
         self.send_message(cx, stream, |out| {
-            put_response(out, &header, current_revision.unwrap_or(0), id, |out| {
-                put_number(out, field::CREATED, 1)
-            });
+            put_response(out, &header, current_revision.unwrap_or(0), id, |out| put_number(out, field::CREATED, 1));
         });
     }
 

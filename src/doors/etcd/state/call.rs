@@ -75,14 +75,8 @@ pub(crate) enum Phase {
 /// The key to delete if this call ends without success.
 pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     match &call.phase {
-        Phase::Recipe(recipe)
-            if recipe.is_creator || planted::is(Bug::CleanUpAsServer) && !recipe.key.is_empty() =>
-        {
-            Some(OrphanedKey {
-                key: recipe.key.clone(),
-                create_revision: recipe.create_revision,
-                user: call.user,
-            })
+        Phase::Recipe(recipe) if recipe.is_creator || planted::is(Bug::CleanUpAsServer) && !recipe.key.is_empty() => {
+            Some(OrphanedKey { key: recipe.key.clone(), create_revision: recipe.create_revision, user: call.user })
         }
         _ => None,
     }

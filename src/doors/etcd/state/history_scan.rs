@@ -93,10 +93,8 @@ impl SnapshotExport {
             storage_version: storage_version(view),
         };
         let versions = records::Cluster { version: storage_version(view), downgrade: None };
-        let mut leases: Vec<KeyValue> = view
-            .all_leases()
-            .map(|(id, ttl)| records::Lease { id, ttl, remaining_ttl: 0 }.encode())
-            .collect();
+        let mut leases: Vec<KeyValue> =
+            view.all_leases().map(|(id, ttl)| records::Lease { id, ttl, remaining_ttl: 0 }.encode()).collect();
         leases.sort();
         let mut members = cluster::members_bucket(cluster_view);
         members.sort();

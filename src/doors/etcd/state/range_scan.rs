@@ -126,10 +126,8 @@ impl RangeScan {
         let (mut count, mut returned_count, mut has_more, mut bytes) =
             (self.count, self.returned_count, self.has_more, 0);
         // `overflow_key` is where the output filled up. From `count_from` on, records are only counted.
-        let (mut overflow_key, mut count_from, mut budget) =
-            (None, None, view.visit_budget(RECORDS_PER_TURN));
-        let (is_descending, has_filters) =
-            (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
+        let (mut overflow_key, mut count_from, mut budget) = (None, None, view.visit_budget(RECORDS_PER_TURN));
+        let (is_descending, has_filters) = (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
         let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
         let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
             let is_included = is_match && !counts_only && returned_count < limit;
@@ -170,8 +168,7 @@ impl RangeScan {
         });
         if is_last {
             (self.is_sorting, self.view, self.returned_count) = (false, None, 0);
-            (self.encoded_len, self.has_more) =
-                (sorted.encoded_len as u64, sorted.added_count > options.records_max());
+            (self.encoded_len, self.has_more) = (sorted.encoded_len as u64, sorted.added_count > options.records_max());
         }
         self.sorted = sorted;
     }

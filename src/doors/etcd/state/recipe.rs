@@ -6,9 +6,7 @@
 
 use quorate_base::ConnId;
 use quorate_door::{Consistency, Cx};
-use quorate_realms::kv::ops::{
-    self, Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn, flag,
-};
+use quorate_realms::kv::ops::{self, Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn, flag};
 use quorate_state::RealmId;
 
 use crate::realm::{TOKEN_IGNORED, kv_write, propose};
@@ -57,12 +55,7 @@ pub enum RecipeStep {
 }
 
 /// A transaction that tests whether the key has the create revision `create_revision`. 0 tests that the key is absent.
-pub(crate) fn txn_if_created_at(
-    key: &[u8],
-    create_revision: u64,
-    then: Vec<Step>,
-    otherwise: Vec<Step>,
-) -> Op {
+pub(crate) fn txn_if_created_at(key: &[u8], create_revision: u64, then: Vec<Step>, otherwise: Vec<Step>) -> Op {
     let (op, target) = (CompareOp::Equal, Target::Create(create_revision));
     let compares = vec![Compare { key: key.to_vec(), end: Vec::new(), op, target }];
     Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] })
@@ -124,9 +117,7 @@ impl OrphanedKey {
         let delete = Step::Delete(Delete { key: self.key.clone(), ..Delete::default() });
         let payload = txn_if_created_at(&self.key, self.create_revision, vec![delete], Vec::new()).encode();
         // Route the outcome to the door, because during a move the write must be forwarded even if the connection has closed.
-        cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| {
-            out.extend_from_slice(&payload)
-        });
+        cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| out.extend_from_slice(&payload));
     }
 
     /// Only the planted bug `CleanUpAsServer` calls this.

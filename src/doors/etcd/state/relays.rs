@@ -76,22 +76,11 @@ impl Relays {
 
     /// Like `Cx::write`, but bypasses the log if the realm would only return the write for forwarding.
     #[inline]
-    pub fn write(
-        &mut self,
-        cx: &mut Cx<'_>,
-        write: &WriteHeader,
-        token: u64,
-        payload: impl FnOnce(&mut Vec<u8>),
-    ) {
+    pub fn write(&mut self, cx: &mut Cx<'_>, write: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) {
         if self.mover.as_ref().is_some_and(|mover| mover.is_direct()) && self.has_capacity() {
             let mut request = Vec::new();
-            ForwardedRequest {
-                kind: write.kind,
-                is_auth_enabled: false,
-                user: write.principal,
-                payload: &[],
-            }
-            .write(&mut request);
+            ForwardedRequest { kind: write.kind, is_auth_enabled: false, user: write.principal, payload: &[] }
+                .write(&mut request);
             let start = request.len();
             payload(&mut request);
             if !self.forward(Caller { conn: Some(cx.conn), token }, &request) {
@@ -138,8 +127,7 @@ mod tests {
         let [mut first, mut second] =
             [0, 1].map(|edge_index| Relays::new(edge_index, Some(mover.clone()), budget.clone()));
         let (caller, mut request) = (Caller { conn: None, token: 0 }, Vec::new());
-        ForwardedRequest { kind: 1, is_auth_enabled: false, user: 0, payload: &[0; 100_000] }
-            .write(&mut request);
+        ForwardedRequest { kind: 1, is_auth_enabled: false, user: 0, payload: &[0; 100_000] }.write(&mut request);
         assert!(first.forward(caller, &request) && !second.forward(caller, &request));
         first.take(1);
         assert!(second.forward(caller, &request));

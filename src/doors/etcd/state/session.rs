@@ -54,21 +54,9 @@ pub(crate) struct Connection {
 }
 
 impl Session {
-    pub fn new(
-        remote_ip: IpAddr,
-        connected_at: Nanos,
-        identity: Option<&Identity>,
-        listener: Listener,
-    ) -> Session {
+    pub fn new(remote_ip: IpAddr, connected_at: Nanos, identity: Option<&Identity>, listener: Listener) -> Session {
         let identity = identity.and_then(CertificateUser::new).map(Box::new);
-        Session {
-            remote_ip,
-            connected_at,
-            watch_set: WatchSet::default(),
-            cert_user: identity,
-            listener,
-            conn: None,
-        }
+        Session { remote_ip, connected_at, watch_set: WatchSet::default(), cert_user: identity, listener, conn: None }
     }
 
     /// The connection's state. Panics if no bytes have arrived yet.
@@ -79,11 +67,7 @@ impl Session {
     pub(crate) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
         let conn = self.conn();
         // Scans continue in the next turn, so that other connections can run.
-        cx.set_alarm(if conn.ready_scans.is_empty() {
-            conn.next_timeout.min(conn.watches.deadline())
-        } else {
-            cx.now
-        });
+        cx.set_alarm(if conn.ready_scans.is_empty() { conn.next_timeout.min(conn.watches.deadline()) } else { cx.now });
     }
 
     /// Stores the request in its call, because building the response needs it.

@@ -24,8 +24,7 @@ impl Session {
     }
 
     pub fn usage(&mut self) -> Usage {
-        let Some(Connection { server, http_streams, http1, watches, parked, .. }) = self.conn.as_deref_mut()
-        else {
+        let Some(Connection { server, http_streams, http1, watches, parked, .. }) = self.conn.as_deref_mut() else {
             return Usage::default();
         };
         let calls = server.memory_usage(|stream, call| {

@@ -89,15 +89,8 @@ mod tests {
     /// The streams that a change wakes.
     fn woken_streams(changes: &[u8]) -> Vec<u32> {
         let mut waiters = V2Waiters::default();
-        let watches = [
-            ("", true),
-            ("", false),
-            ("/a", true),
-            ("/a", false),
-            ("/a/b", false),
-            ("/a/b/c", true),
-            ("/ab", true),
-        ];
+        let watches =
+            [("", true), ("", false), ("/a", true), ("/a", false), ("/a/b", false), ("/a/b/c", true), ("/ab", true)];
         for ((path, recursive), stream) in watches.into_iter().zip(1..) {
             waiters.add((path.into(), recursive, CONN_MIN, stream));
         }

@@ -69,8 +69,7 @@ fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
         receive(&mut world, conn);
         assert_eq!(member_status(&mut world, conn), status_before);
         // Query another server after the first has stopped.
-        let members =
-            [1, 2].map(|id| Member { node: NodeId(id), is_voter: true, address: "127.0.0.1:7400".into() });
+        let members = [1, 2].map(|id| Member { node: NodeId(id), is_voter: true, address: "127.0.0.1:7400".into() });
         let cluster_view = ClusterView {
             level: quorate_doors::consul::LEVEL,
             node_id: NodeId(2),
@@ -110,9 +109,8 @@ fn equal_names_on_two_hosts_are_two_services() {
 fn local_health_is_the_worst_status() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let web = |id: &str, status: &str| {
-        format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#)
-    };
+    let web =
+        |id: &str, status: &str| format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#);
     put(&mut world, conn, "service/register", &web("w1", "passing"));
     put(&mut world, conn, "service/register", &web("w2", "warning"));
     assert_eq!(get(&mut world, conn, "health/service/id/w1?format=text"), (200, "passing".into()));
@@ -150,11 +148,7 @@ fn invalid_check_is_rejected_with_reason() {
         (r#"{"TTL":"1s"}"#, 400, "Missing check name"),
         (r#"{"Name":"c","TTL":"1s","ServiceID":"no"}"#, 404, "ServiceID \"no\" does not exist"),
         (r#"{"Name":"c","Args":["true"],"Interval":"1s"}"#, 500, "Scripts are disabled on this agent"),
-        (
-            r#"{"Name":"c","DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#,
-            500,
-            "Docker checks are not",
-        ),
+        (r#"{"Name":"c","DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#, 500, "Docker checks are not"),
         (r#"{"Name":"c","OSService":"x","Interval":"1s"}"#, 500, "checks of OS services are not"),
     ] {
         let (actual, text, _) = call(&mut world, conn, "PUT /v1/agent/check/register", body);
@@ -190,8 +184,7 @@ fn metrics_are_streamed_periodically() {
     world.send_bytes(conn, b"GET /v1/agent/metrics/stream HTTP/1.1\r\n\r\n");
     let first_chunk = receive(&mut world, conn);
     assert!(
-        first_chunk.contains("Transfer-Encoding: chunked\r\n")
-            && first_chunk.contains("consul.raft.applied_index")
+        first_chunk.contains("Transfer-Encoding: chunked\r\n") && first_chunk.contains("consul.raft.applied_index")
     );
     world.now.0 += 9 * SECOND;
     assert_eq!(receive(&mut world, conn), "");
@@ -208,8 +201,7 @@ fn metrics_are_streamed_periodically() {
 fn an_unresponsive_node_can_be_removed() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let registration =
-        r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
+    let registration = r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
     for (status, remains) in [("passing", true), ("critical", false)] {
         call(&mut world, conn, "PUT /v1/catalog/register", &registration.replace("passing", status));
         put(&mut world, conn, "force-leave/n", "");

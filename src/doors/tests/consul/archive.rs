@@ -48,13 +48,7 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
         "Check":{"CheckID":"c","ServiceID":"web","Status":"passing","Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
     assert_eq!(call(&mut old, conn, "PUT /v1/catalog/register", web).1, "true");
     call(&mut old, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
-    let paths = [
-        "/v1/kv/?recurse",
-        "/v1/health/service/web",
-        "/v1/query",
-        "/v1/session/list",
-        "/v1/coordinate/nodes",
-    ];
+    let paths = ["/v1/kv/?recurse", "/v1/health/service/web", "/v1/query", "/v1/session/list", "/v1/coordinate/nodes"];
     let before = paths.map(|path| call(&mut old, conn, &format!("GET {path}"), "").1);
     let archive = save(&mut old, conn);
 
@@ -70,10 +64,7 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     assert_eq!(call(&mut new, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
     let (_, _, new_index) = call(&mut new, conn, "GET /v1/catalog/nodes", "");
     let conn = connect(&mut old, 2);
-    assert!(
-        new_index > call(&mut old, conn, "GET /v1/kv/?recurse", "").2,
-        "indexes go on above the old ones"
-    );
+    assert!(new_index > call(&mut old, conn, "GET /v1/kv/?recurse", "").2, "indexes go on above the old ones");
 }
 
 #[test]
@@ -153,8 +144,7 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
         call(&mut world, conn, &format!("PUT /v1/kv/{key}"), &value);
     }
     let archive = save(&mut world, conn);
-    let staged_count =
-        |world: &World| world.machine.catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
+    let staged_count = |world: &World| world.machine.catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
     let start_upload = |world: &mut World| {
         let conn = connect(world, 2);
         world.send_bytes(
@@ -278,8 +268,7 @@ fn apply_timers(world: &mut World) {
 fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    for request in
-        ["PUT /v1/kv/a?ttl=10s", "PUT /v1/kv/b?ttl=10s", "PUT /v1/kv/c?ttl=10s", "PUT /v1/kv/c?cas=1&ttl=1s"]
+    for request in ["PUT /v1/kv/a?ttl=10s", "PUT /v1/kv/b?ttl=10s", "PUT /v1/kv/c?ttl=10s", "PUT /v1/kv/c?cas=1&ttl=1s"]
     {
         call(&mut world, conn, request, "x");
     }

@@ -36,13 +36,8 @@ fn response_records(question: &Question, result: &LookupResult<'_>) -> (Rcode, V
         let record = record.to_record::<AllRecordData<_, _>>().unwrap().unwrap();
         let section = ["", "answer", "authority", "additional"][section as usize + 1];
         (record.rtype() != Rtype::OPT).then(|| {
-            let line = format!(
-                "{section} {} {} {} {}",
-                record.owner(),
-                record.ttl().as_secs(),
-                record.rtype(),
-                record.data()
-            );
+            let line =
+                format!("{section} {} {} {} {}", record.owner(), record.ttl().as_secs(), record.rtype(), record.data());
             line.replace(". ", " ").trim_end_matches('.').into()
         })
     });
@@ -75,8 +70,7 @@ fn instances_result(instances: &[Instance], ttl: u32) -> LookupResult<'_> {
 
 #[test]
 fn query_names_are_parsed_into_lookups() {
-    let service =
-        |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
+    let service = |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
     for (name, expected) in [
         ("web.service.consul", service("web", None)),
         ("WEB.Service.CONSUL", service("web", None)),
@@ -113,11 +107,8 @@ fn answers_match_consul() {
     let (web, server) = (web_instances(), host("n1", "127.0.0.1"));
     let (ipv6, empty, servers) =
         (instances_result(&ipv6, 9), instances_result(&[], 0), LookupResult::Servers(vec![&server]));
-    let (web, ns, glue) = (
-        instances_result(&web, 0),
-        "consul 0 NS n1.node.dc1.consul",
-        "additional n1.node.dc1.consul 0 A 127.0.0.1",
-    );
+    let (web, ns, glue) =
+        (instances_result(&web, 0), "consul 0 NS n1.node.dc1.consul", "additional n1.node.dc1.consul 0 A 127.0.0.1");
     for (name, rtype, result, expected) in [
         (
             "web.service.consul",
@@ -167,11 +158,7 @@ fn answers_match_consul() {
     ] {
         let (code, lines) = response_records(&question(name, rtype, Some(1232)), result);
         assert_eq!(lines, expected, "{name} {rtype}");
-        assert_eq!(
-            code,
-            if name == "no.service.consul" { Rcode::NXDOMAIN } else { Rcode::NOERROR },
-            "{name}"
-        );
+        assert_eq!(code, if name == "no.service.consul" { Rcode::NXDOMAIN } else { Rcode::NOERROR }, "{name}");
     }
     assert_eq!(
         response_records(&question("example.com", Rtype::A, None), &LookupResult::NotFound),
@@ -184,8 +171,7 @@ fn an_answer_fits_the_size_limit_of_the_client() {
     let instances = (1..=200).map(|n| instance(host(&format!("b{n}"), &format!("10.8.0.{n}")), ""));
     let instances: Vec<Instance> = instances.collect();
     let large_result = instances_result(&instances, 0);
-    let count =
-        |rtype, size| response_records(&question("big.service.consul", rtype, size), &large_result).1.len();
+    let count = |rtype, size| response_records(&question("big.service.consul", rtype, size), &large_result).1.len();
     assert_eq!(count(Rtype::A, None), 3);
     assert_eq!(count(Rtype::SRV, None), 6, "each with its address");
     assert_eq!(count(Rtype::A, Some(4096)), 200);

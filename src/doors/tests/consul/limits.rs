@@ -46,10 +46,7 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
     ops.insert(2, json!({"KV": {"Verb": "get", "Key": "k/00007"}}));
     let body = json!(ops).to_string();
     world.net.stalled.push(conn);
-    world.send_bytes(
-        conn,
-        format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
-    );
+    world.send_bytes(conn, format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
     run_turns(&mut world);
     assert!(world.net.pending_sends[&conn].len() < 256 << 10);
     world.net.stalled.clear();
@@ -72,10 +69,7 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
     assert_eq!(call(&mut world, conn, "PUT /v1/txn?token=root", &sets.to_string()).0, 200);
     let read = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
     let body = json!(vec![&read; 128]).to_string();
-    world.send_bytes(
-        conn,
-        format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
-    );
+    world.send_bytes(conn, format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
     run_turns(&mut world);
     let (head, _) = split_response(&world.take_bytes(conn));
     assert!(head.contains("Content-Length"), "the response took several turns: {head}");
@@ -86,10 +80,8 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
         ("beside", r#"key_prefix "l" { policy = "read" }"#, 0),
     ] {
         let mut put = |path: &str, body: Value| {
-            serde_json::from_str::<Value>(
-                &call(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1,
-            )
-            .unwrap()
+            serde_json::from_str::<Value>(&call(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1)
+                .unwrap()
         };
         put("acl/policy?token=root", json!({"Name": name, "Rules": rules}));
         let token = put("acl/token?token=root", json!({"Policies": [{"Name": name}]}));
@@ -105,9 +97,7 @@ fn a_role_with_too_many_identities_is_rejected() {
     let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
     let conn = connect(&mut world, 1);
     let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1001]});
-    assert!(
-        call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000")
-    );
+    assert!(call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000"));
 }
 
 #[test]
@@ -187,8 +177,7 @@ fn filters_that_take_long_are_rejected() {
 #[test]
 fn session_ids_depend_on_the_secret_of_the_node() {
     let [first, second] = [1, 2].map(|byte| {
-        let mut world =
-            world_with(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
+        let mut world = world_with(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
         let conn = connect(&mut world, 1);
         call(&mut world, conn, "PUT /v1/session/create", "").1
     });
@@ -201,8 +190,7 @@ fn a_page_does_not_reveal_whether_hidden_keys_exist() {
     let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
     let conn = connect(&mut world, 1);
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/secret?token=root", "").1, "true");
-    let [hit, miss] =
-        ["s", "t"].map(|prefix| call(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
+    let [hit, miss] = ["s", "t"].map(|prefix| call(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
     assert_eq!(hit, miss);
 }
 

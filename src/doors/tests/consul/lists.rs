@@ -52,14 +52,10 @@ fn a_long_list_is_consistent_and_respects_backpressure() {
     put_keys(&mut world, 3_000);
     let [reader, writer] = [1, 2].map(|slot| connect(&mut world, slot));
     world.net.stalled.push(reader);
-    world
-        .send_bytes(reader, b"GET /v1/kv/k/?recurse HTTP/1.1\r\n\r\nGET /v1/kv/k/00000?raw HTTP/1.1\r\n\r\n");
+    world.send_bytes(reader, b"GET /v1/kv/k/?recurse HTTP/1.1\r\n\r\nGET /v1/kv/k/00000?raw HTTP/1.1\r\n\r\n");
     run_turns(&mut world);
     let unsent_bytes = world.edge.counters().unsent_bytes.read();
-    assert!(
-        (100_000..400_000).contains(&unsent_bytes),
-        "{unsent_bytes} of 1,500,000 bytes wait for the reader"
-    );
+    assert!((100_000..400_000).contains(&unsent_bytes), "{unsent_bytes} of 1,500,000 bytes wait for the reader");
     call(&mut world, writer, "DELETE /v1/kv/k/?recurse", "");
     call(&mut world, writer, "PUT /v1/kv/k/00000", "new");
     world.net.stalled.clear();
@@ -86,11 +82,7 @@ fn a_long_list_is_compressed_if_the_client_accepts_gzip() {
         world.take_bytes(conn)
     };
     let (head, compressed) = split_response(&get("/v1/kv/k/?recurse&pretty"));
-    assert!(
-        head.contains("Content-Encoding: gzip") && compressed.len() < 50_000,
-        "{head}{}",
-        compressed.len()
-    );
+    assert!(head.contains("Content-Encoding: gzip") && compressed.len() < 50_000, "{head}{}", compressed.len());
     let mut body = Vec::new();
     flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut body).unwrap();
     assert!(parse_keys(&body).len() == 1_000 && body.starts_with(b"[\n    {\n        \"LockIndex\": 0,"));
@@ -141,9 +133,7 @@ fn all_waiters_receive_a_long_list() {
     run_turns(&mut world);
     let [first_response, second_response] = [first, second].map(|conn| world.take_bytes(conn));
     let (_, body, new_index) = parse(&String::from_utf8(first_response.clone()).unwrap());
-    assert!(
-        new_index > index && first_response == second_response && parse_keys(body.as_bytes()).len() == 3_001
-    );
+    assert!(new_index > index && first_response == second_response && parse_keys(body.as_bytes()).len() == 3_001);
 }
 
 #[test]

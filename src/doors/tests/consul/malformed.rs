@@ -104,11 +104,9 @@ fn equivalent_spellings_of_a_path_are_treated_alike() {
     for key in ["b", "empty"] {
         world.send_bytes(conn, format!("GET /v1/kv/{key}?raw HTTP/1.1\r\n\r\n").as_bytes());
         let raw = receive(&mut world, conn);
-        for header in [
-            "Content-Type: text/plain",
-            "X-Content-Type-Options: nosniff",
-            "Content-Security-Policy: sandbox",
-        ] {
+        for header in
+            ["Content-Type: text/plain", "X-Content-Type-Options: nosniff", "Content-Security-Policy: sandbox"]
+        {
             assert!(raw.contains(header), "a browser would execute the stored value: {raw}");
         }
     }

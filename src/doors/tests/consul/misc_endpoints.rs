@@ -33,8 +33,7 @@ fn a_prepared_query_returns_healthy_instances() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     register_web_instances(&mut world, conn);
-    let (_, body, _) =
-        call(&mut world, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
+    let (_, body, _) = call(&mut world, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
     let id = parse_json(&body)["ID"].as_str().unwrap().to_string();
     let mut call = |request: &str, body: &str| call(&mut world, conn, request, body);
     assert_eq!(node_names(&call("GET /v1/query/q/execute", "").1), ["a", "b"]);
@@ -43,10 +42,7 @@ fn a_prepared_query_returns_healthy_instances() {
     assert_eq!(call(&format!("PUT /v1/query/{id}"), strict_query).0, 200);
     assert_eq!(node_names(&call(&format!("GET /v1/query/{id}/execute"), "").1), ["a"]);
     let duplicate = call("POST /v1/query", r#"{"Name":"Q","Service":{"Service":"x"}}"#);
-    assert_eq!(
-        (duplicate.0, &duplicate.1[..]),
-        (500, "raft apply failed: name 'Q' aliases an existing query name")
-    );
+    assert_eq!((duplicate.0, &duplicate.1[..]), (500, "raft apply failed: name 'Q' aliases an existing query name"));
     assert_eq!(call(&format!("DELETE /v1/query/{id}"), "").0, 200);
     assert_eq!((call("GET /v1/query/q/execute", "").0, &call("GET /v1/query", "").1[..]), (404, "[]"));
 }
@@ -65,8 +61,7 @@ fn the_template_with_the_longest_matching_prefix_is_used() {
     }
     assert_eq!(node_names(&call("GET /v1/query/geo-web-eu/execute", "").1), ["a"]);
     assert_eq!(parse_json(&call("GET /v1/query/other/explain", "").1)["Query"]["Service"]["Service"], "none");
-    let rejection =
-        call("POST /v1/query", r#"{"Name":"x","Template":{"Type":"y"},"Service":{"Service":"a"}}"#).1;
+    let rejection = call("POST /v1/query", r#"{"Name":"x","Template":{"Type":"y"},"Service":{"Service":"a"}}"#).1;
     assert_eq!(rejection, "raft apply failed: failed compiling template: Bad Template.Type 'y'");
 }
 
@@ -74,17 +69,13 @@ fn the_template_with_the_longest_matching_prefix_is_used() {
 fn a_query_ends_with_its_session() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let session = parse_json(&call(&mut world, conn, "PUT /v1/session/create", "").1)["ID"]
-        .as_str()
-        .unwrap()
-        .to_string();
+    let session =
+        parse_json(&call(&mut world, conn, "PUT /v1/session/create", "").1)["ID"].as_str().unwrap().to_string();
     let query = format!(r#"{{"Session":"{session}","Service":{{"Service":"web"}}}}"#);
     assert_eq!(call(&mut world, conn, "POST /v1/query", &query).0, 200);
     call(&mut world, conn, &format!("PUT /v1/session/destroy/{session}"), "");
     assert_eq!(call(&mut world, conn, "GET /v1/query", "").1, "[]");
-    assert!(
-        call(&mut world, conn, "POST /v1/query", &query).1.starts_with("raft apply failed: invalid session")
-    );
+    assert!(call(&mut world, conn, "POST /v1/query", &query).1.starts_with("raft apply failed: invalid session"));
 }
 
 #[test]
@@ -99,12 +90,10 @@ fn lists_are_sorted_by_distance() {
         );
         assert_eq!(call("PUT /v1/coordinate/update", &body).0, 200);
     }
-    let coordinate = r#"[{"Node":"b","Segment":"","Coord":{"Vec":[1,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}}]"#;
+    let coordinate =
+        r#"[{"Node":"b","Segment":"","Coord":{"Vec":[1,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}}]"#;
     assert_eq!(call("GET /v1/coordinate/node/b", "").1, coordinate);
-    assert_eq!(
-        (call("GET /v1/coordinate/node/c", "").0, call("GET /v1/coordinate/node/x", "").0),
-        (404, 404)
-    );
+    assert_eq!((call("GET /v1/coordinate/node/c", "").0, call("GET /v1/coordinate/node/x", "").0), (404, 404));
     let mut node_order = |near: &str| {
         let instances = parse_json(&call(&format!("GET /v1/catalog/service/web?near={near}"), "").1);
         instances
@@ -144,10 +133,8 @@ fn operators_see_the_servers_and_change_them() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let id =
-        parse_json(&call(&mut world, conn, "GET /v1/operator/raft/configuration", "").1)["Servers"][0]["ID"]
-            .clone();
-    let remove_request =
-        format!("DELETE /v1/operator/raft/peer?id={} HTTP/1.1\r\n\r\n", id.as_str().unwrap());
+        parse_json(&call(&mut world, conn, "GET /v1/operator/raft/configuration", "").1)["Servers"][0]["ID"].clone();
+    let remove_request = format!("DELETE /v1/operator/raft/peer?id={} HTTP/1.1\r\n\r\n", id.as_str().unwrap());
     world.send_bytes(conn, remove_request.as_bytes());
     world.run_until_idle(); // The request goes to the leader, and its outcome is unknown.
     assert_eq!(parse(&receive(&mut world, conn)).1, "leadership lost while committing log");
@@ -157,10 +144,7 @@ fn operators_see_the_servers_and_change_them() {
     assert_eq!((&server["Node"], &server["Leader"]), (&"node-1".into(), &true.into()));
     let health = call("GET /v1/operator/autopilot/health", "");
     assert_eq!((health.0, &parse_json(&health.1)["Healthy"]), (200, &true.into()));
-    assert_eq!(
-        call("DELETE /v1/operator/raft/peer?id=x", "").1,
-        r#"id "x" was not found in the Raft configuration"#
-    );
+    assert_eq!(call("DELETE /v1/operator/raft/peer?id=x", "").1, r#"id "x" was not found in the Raft configuration"#);
     let config = parse_json(&call("GET /v1/operator/autopilot/configuration", "").1);
     assert_eq!((&config["MaxTrailingLogs"], &config["LastContactThreshold"]), (&250.into(), &"200ms".into()));
     assert_eq!(call("PUT /v1/operator/autopilot/configuration", r#"{"MaxTrailingLogs":7}"#).1, "true");
@@ -181,10 +165,7 @@ fn each_waiting_host_receives_its_own_events() {
     call(&mut world, local_conn, "PUT /v1/event/fire/for-all", "");
     let (_, _, index) = call(&mut world, local_conn, "GET /v1/event/list", "");
     for conn in [local_conn, remote_conn] {
-        world.send_bytes(
-            conn,
-            format!("GET /v1/event/list?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes(),
-        );
+        world.send_bytes(conn, format!("GET /v1/event/list?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes());
         assert_eq!(receive(&mut world, conn), "");
     }
     let sender_conn = connect(&mut world, 3);
@@ -203,8 +184,7 @@ fn each_waiting_host_receives_its_own_service() {
     let [remote_conn, writer_conn] = [2, 3].map(|slot| connect(&mut world, slot));
     for conn in [local_conn, remote_conn] {
         call(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"web","Port":1}"#);
-        let hash =
-            parse_json(&call(&mut world, conn, "GET /v1/agent/service/web", "").1)["ContentHash"].clone();
+        let hash = parse_json(&call(&mut world, conn, "GET /v1/agent/service/web", "").1)["ContentHash"].clone();
         let request = format!("GET /v1/agent/service/web?hash={} HTTP/1.1\r\n\r\n", hash.as_str().unwrap());
         world.send_bytes(conn, request.as_bytes());
         assert_eq!(receive(&mut world, conn), "");

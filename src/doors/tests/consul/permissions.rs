@@ -83,12 +83,7 @@ const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/acl/binding-rule/", "{rule}", BINDING_RULE),
     ("DELETE", "/v1/acl/binding-rule/", "{rule}", ""),
     ("PUT", "/v1/internal/agent/heartbeat", "", r#"{"Node":"app"}"#),
-    (
-        "POST",
-        "/v1/internal/query/execute",
-        "",
-        r#"{"Service":{"Service":"web","IgnoreCheckIDs":["service:web"]}}"#,
-    ),
+    ("POST", "/v1/internal/query/execute", "", r#"{"Service":{"Service":"web","IgnoreCheckIDs":["service:web"]}}"#),
     ("POST", "/v1/internal/acl/authorize", "", r#"[{"Resource":"query","Access":"read"}]"#),
     ("POST", "/v1/query", "", r#"{"Name":"new","Service":{"Service":"web"}}"#),
     ("GET", "/v1/query/", "{query}", ""),
@@ -122,8 +117,7 @@ impl Fixture {
         let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
         let conn = connect(&mut world, 1);
         let mut fixture = Fixture { world, conn, ids: BTreeMap::new() };
-        let policy =
-            |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
+        let policy = |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
         for (name, request, body) in [
             ("", "PUT /v1/kv/app/a", "old"),
             ("", "PUT /v1/agent/service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#),
@@ -151,8 +145,7 @@ impl Fixture {
 
     fn request(&mut self, token: &str, request: &str, body: &str) -> (u16, String) {
         let length = body.len();
-        let head =
-            format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
+        let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
         self.world.send_bytes(self.conn, format!("{head}{body}").as_bytes());
         self.world.run_until_idle();
         self.world.now.0 += 1_000_000_000; // Renewals are batched after a short delay.
@@ -174,24 +167,16 @@ impl Fixture {
 
     fn call_route_raw(rules: &str, route: &Route) -> (u16, String) {
         let mut fixture = Fixture::new(rules);
-        let example =
-            EXAMPLES.iter().find(|(method, path, ..)| (*method, *path) == (route.method, route.path));
+        let example = EXAMPLES.iter().find(|(method, path, ..)| (*method, *path) == (route.method, route.path));
         let needs_example = route.path.ends_with('/');
         let is_public = route.permission.0 == Resource::Public;
-        assert!(
-            example.is_some() || !needs_example || is_public,
-            "{} {} has no example",
-            route.method,
-            route.path
-        );
+        assert!(example.is_some() || !needs_example || is_public, "{} {} has no example", route.method, route.path);
         let (_, _, argument, body) = example.unwrap_or(&("", "", "", ""));
         let substitute = |text: &str| {
-            let substitute =
-                |text: String, (name, id): (&&str, &String)| text.replace(&format!("{{{name}}}"), id);
+            let substitute = |text: String, (name, id): (&&str, &String)| text.replace(&format!("{{{name}}}"), id);
             fixture.ids.iter().filter(|(name, _)| !name.is_empty()).fold(text.to_string(), substitute)
         };
-        let (request, body) =
-            (format!("{} {}{}", route.method, route.path, substitute(argument)), substitute(body));
+        let (request, body) = (format!("{} {}{}", route.method, route.path, substitute(argument)), substitute(body));
         fixture.request(TEST_TOKEN, &request, &body)
     }
 }
@@ -225,21 +210,15 @@ fn every_route_needs_exactly_its_listed_permissions() {
             extra.copied().chain([resource]).filter(|resource| *resource != Resource::Public).collect();
         let baseline = Fixture::call_route(&rules_except(Resource::Public, "write"), route);
         // Some routes fail even with all permissions, because there is no keyring and no second server.
-        let always_fails = ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"]
-            .iter()
-            .any(|path| route.path.starts_with(path));
-        if !required.is_empty()
-            && baseline.0 >= 300
-            && baseline.0 != 404
-            && (!always_fails || baseline.0 == 403)
-        {
+        let always_fails =
+            ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"].iter().any(|path| route.path.starts_with(path));
+        if !required.is_empty() && baseline.0 >= 300 && baseline.0 != 404 && (!always_fails || baseline.0 == 403) {
             failures.push(format!("{} {} with all rights: {baseline:?}", route.method, route.path));
         }
         for missing in Resource::ALL {
             let response = Fixture::call_route(&rules_except(missing, "write"), route);
             // Callers who may write ACLs see all prepared queries.
-            let sees_all_queries =
-                missing == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
+            let sees_all_queries = missing == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
             if (response != baseline) != (required.contains(&missing) && !sees_all_queries) {
                 let details = format!("{response:?}, with it: {baseline:?}");
                 failures.push(format!("{} {} without {missing:?}: {details}", route.method, route.path));
@@ -247,8 +226,7 @@ fn every_route_needs_exactly_its_listed_permissions() {
         }
         let read_only_response = Fixture::call_route(&rules_except(Resource::Public, "read"), route);
         if (read_only_response == baseline) != (access == Access::ToRead || required.is_empty()) {
-            failures
-                .push(format!("{} {} with rights to read: {read_only_response:?}", route.method, route.path));
+            failures.push(format!("{} {} with rights to read: {read_only_response:?}", route.method, route.path));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -285,10 +263,7 @@ fn a_blocking_query_is_authorized_again_when_it_wakes() {
     assert_eq!(receive(&mut fixture.world, restricted), "", "it knows nothing new yet");
     fixture.request("root", "PUT /v1/kv/app/a", "new");
     let [restricted, root] = [restricted, root].map(|conn| parse(&receive(&mut fixture.world, conn)));
-    assert!(
-        restricted.0 == 403 && restricted.1.contains("lacks permission 'key:read' on \"app/a\""),
-        "{restricted:?}"
-    );
+    assert!(restricted.0 == 403 && restricted.1.contains("lacks permission 'key:read' on \"app/a\""), "{restricted:?}");
     assert_eq!(root.0, 200);
 }
 
@@ -372,10 +347,7 @@ fn an_unnamed_prepared_query_is_only_accessible_by_id() {
     let (_, response) = fixture.request("root", "POST /v1/query", &query);
     let id = response.split('"').nth(3).unwrap();
     assert_eq!(fixture.request(TEST_TOKEN, "GET /v1/query", "").1, "[]");
-    assert_eq!(
-        parse_tokens(&fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}"), "").1),
-        ["<hidden>"]
-    );
+    assert_eq!(parse_tokens(&fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}"), "").1), ["<hidden>"]);
     assert_eq!(fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}/explain"), "").0, 403);
     // A template without a name would match all names.
     let template = r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;

@@ -61,33 +61,23 @@ fn scripts_and_probes_of_loopback_need_permission_on_the_server() {
 /// Regression: a proxy on the server's host gave its remote clients access to all loopback ports.
 #[test]
 fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
-    for (loopback_checks, token, is_allowed) in [(false, "", false), (false, "admin", true), (true, "", true)]
-    {
+    for (loopback_checks, token, is_allowed) in [(false, "", false), (false, "admin", true), (true, "", true)] {
         let mut world = world_with(Config { loopback_checks, ..config() });
         let conn = connect(&mut world, 1);
         assert_eq!(call(&mut world, conn, token, REGISTER, ADMIN_PORT_CHECK).0, 200);
-        assert_eq!(
-            wait_for_probes(&mut world, conn, 2)[0].policy.allows_all,
-            is_allowed,
-            "{loopback_checks} {token}"
-        );
+        assert_eq!(wait_for_probes(&mut world, conn, 2)[0].policy.allows_all, is_allowed, "{loopback_checks} {token}");
     }
 }
 
 /// Regression: a remote client's check called the server's own address, and registered a second check as a local client.
 #[test]
 fn a_request_from_a_health_check_is_not_local() {
-    let smuggled = format!(
-        "{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT_CHECK}",
-        ADMIN_PORT_CHECK.len()
-    );
+    let smuggled =
+        format!("{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT_CHECK}", ADMIN_PORT_CHECK.len());
     for (body, headers) in [
         (ADMIN_PORT_CHECK, json!({ "X-Quorate-Check": [""] })),
         (&smuggled, json!({ "Content-Length": ["0"], "Connection": ["keep-alive"] })),
-        (
-            &format!("0\r\n\r\n{smuggled}"),
-            json!({ "Transfer-Encoding": ["chunked"], "Connection": ["keep-alive"] }),
-        ),
+        (&format!("0\r\n\r\n{smuggled}"), json!({ "Transfer-Encoding": ["chunked"], "Connection": ["keep-alive"] })),
     ] {
         let mut world = super::world();
         let local = connect(&mut world, 1);
@@ -98,16 +88,11 @@ fn a_request_from_a_health_check_is_not_local() {
             "Header": headers, "Interval": "1s",
         });
         assert_eq!(call(&mut world, remote, "", REGISTER, &check.to_string()).0, 200);
-        let Step::Send(request) =
-            wait_for_probes(&mut world, remote, 2)[0].protocol.on_event(Event::Connected)
-        else {
+        let Step::Send(request) = wait_for_probes(&mut world, remote, 2)[0].protocol.on_event(Event::Connected) else {
             panic!()
         };
         world.send_bytes(local, &request);
-        assert!(
-            wait_for_probes(&mut world, remote, 2).iter().all(|probe| !probe.policy.allows_all),
-            "{headers}"
-        );
+        assert!(wait_for_probes(&mut world, remote, 2).iter().all(|probe| !probe.policy.allows_all), "{headers}");
     }
 }
 
@@ -147,8 +132,7 @@ fn a_client_with_many_slow_checks_leaves_threads_for_others() {
     assert_eq!(other_probes.len(), 1);
     call(&mut world, conn, "root", "PUT /v1/catalog/deregister", r#"{"Node":"n301"}"#);
     wait_for_probes(&mut world, conn, 1);
-    let cancelled =
-        [&slow_probes[0], &other_probes[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
+    let cancelled = [&slow_probes[0], &other_probes[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
     assert_eq!(cancelled, [false, true]);
     drop(slow_probes);
     assert!(wait_for_probes(&mut world, conn, 2).len() >= 100, "the checks that had to wait run now");
@@ -188,19 +172,11 @@ fn a_prepared_query_runs_with_its_own_token() {
         let (status, body) = call(&mut world, conn, caller, &format!("GET /v1/query/{name}/execute"), "");
         assert_eq!((status, body.contains("node-1")), expected, "{name}: {body}");
 
-        let config = dns::Config {
-            caller: Some(Caller { token: ANONYMOUS, default_allow: false }),
-            ..dns::Config::default()
-        };
-        let (state, mut resolver) =
-            (world.machine.catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
-        let result = resolver.resolve(
-            &dns::Lookup::PreparedQuery(name.into()),
-            &state,
-            &config,
-            world.now,
-            &mut Rng::new(1),
-        );
+        let config =
+            dns::Config { caller: Some(Caller { token: ANONYMOUS, default_allow: false }), ..dns::Config::default() };
+        let (state, mut resolver) = (world.machine.catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
+        let result =
+            resolver.resolve(&dns::Lookup::PreparedQuery(name.into()), &state, &config, world.now, &mut Rng::new(1));
         assert_eq!(
             matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty()),
             expected.1,
@@ -214,14 +190,9 @@ fn a_prepared_query_runs_with_its_own_token() {
 #[test]
 fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
     let service = format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));
-    let saved_json = format!(
-        r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#
-    );
-    assert!(
-        Registry::load(saved_json.as_bytes(), false)
-            .unwrap()
-            .has_target(&Change::DeregisterService("web".into()))
-    );
+    let saved_json =
+        format!(r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#);
+    assert!(Registry::load(saved_json.as_bytes(), false).unwrap().has_target(&Change::DeregisterService("web".into())));
     assert_eq!(Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status, 400);
 }
 

@@ -28,10 +28,7 @@ fn backlogged_client(world: &mut World, puts: usize) -> Client {
 
 /// Counts the calls that ended with `expected_code`.
 fn count_ended(events: &[GrpcEvent], expected_code: u8) -> usize {
-    events
-        .iter()
-        .filter(|events| matches!(events, GrpcEvent::Ended(_, code, _) if *code == expected_code))
-        .count()
+    events.iter().filter(|events| matches!(events, GrpcEvent::Ended(_, code, _) if *code == expected_code)).count()
 }
 
 /// Regression: a new request's deadline overwrote the connection's timer, which delayed parked calls until that deadline.
@@ -62,9 +59,5 @@ fn calls_that_time_out_are_counted() {
     assert_eq!(world.edge.counters().timed_out.read(), 30);
     world.net.stalled.clear();
     let events = client.exchange(&mut world, &[]);
-    assert_eq!(
-        (count_ended(&events, 0), count_ended(&events, 14)),
-        (3, 30),
-        "calls answered in time are complete"
-    );
+    assert_eq!((count_ended(&events, 0), count_ended(&events, 14)), (3, 30), "calls answered in time are complete");
 }

@@ -27,8 +27,7 @@ fn the_json_gateway_serves_the_same_keys() {
     let response = exchange(&mut world, conn, &post("/v3/kv/range", r#"{"key":"aw==","sort_order":"SOME"}"#));
     assert!(response.contains(r#""value":"dg==""#) && response.contains(r#""count":"1""#), "{response}");
     assert!(exchange(&mut world, conn, &post("/v3/kv/range", r#"{"key":"#)).starts_with("HTTP/1.1 400"));
-    let keep_alive_response =
-        exchange(&mut world, conn, &post("/v3/lease/keepalive", r#"{"ID":"7"}{"ID":"8"}"#));
+    let keep_alive_response = exchange(&mut world, conn, &post("/v3/lease/keepalive", r#"{"ID":"7"}{"ID":"8"}"#));
     assert!(
         keep_alive_response.matches("result").count() == 2 && keep_alive_response.ends_with("\r\n0\r\n\r\n"),
         "{keep_alive_response}"
@@ -75,15 +74,9 @@ fn an_ambiguous_body_length_closes_the_connection() {
     ] {
         let mut world = world();
         let conn = world.connect_to(0, CLIENT_LISTENER);
-        let response = exchange(
-            &mut world,
-            conn,
-            format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{{}}").as_bytes(),
-        );
-        assert!(
-            response.starts_with("HTTP/1.1 400") && world.net.closed.contains(&conn),
-            "{headers}: {response}"
-        );
+        let response =
+            exchange(&mut world, conn, format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{{}}").as_bytes());
+        assert!(response.starts_with("HTTP/1.1 400") && world.net.closed.contains(&conn), "{headers}: {response}");
         assert!(response.contains("\r\nConnection: close\r\n"), "{response}");
     }
 }
@@ -105,8 +98,7 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
     for (header, is_keep_alive) in [("", false), ("Connection: keep-alive\r\n", true)] {
         let mut world = world();
         let conn = world.connect_to(0, CLIENT_LISTENER);
-        let response =
-            exchange(&mut world, conn, format!("GET /version HTTP/1.0\r\n{header}\r\n").as_bytes());
+        let response = exchange(&mut world, conn, format!("GET /version HTTP/1.0\r\n{header}\r\n").as_bytes());
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         assert_eq!(
             (response.contains("Connection: keep-alive"), !world.net.closed.contains(&conn)),
@@ -139,14 +131,12 @@ fn a_browser_watches_by_websocket() {
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
     let upgrade_response = exchange(&mut world, conn, upgrade.as_bytes());
     assert!(
-        upgrade_response.starts_with("HTTP/1.1 101")
-            && upgrade_response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
+        upgrade_response.starts_with("HTTP/1.1 101") && upgrade_response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
         "{upgrade_response}"
     );
     let create_response = exchange(&mut world, conn, &text_frame(r#"{"create_request":{"key":"aw=="}}"#));
     assert!(
-        create_response.contains(r#"{"result":{"header":{"#)
-            && create_response.ends_with(r#""created":true}}"#),
+        create_response.contains(r#"{"result":{"header":{"#) && create_response.ends_with(r#""created":true}}"#),
         "{create_response}"
     );
     exchange(&mut world, writer, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
@@ -161,11 +151,7 @@ fn a_browser_watches_by_websocket() {
 fn probes_and_the_gateway_work_over_http_2() {
     let mut world = world();
     let mut client = Client::new(&mut world, 0);
-    assert_eq!(
-        client.call(&mut world, "/etcdserverpb.KV/Range", b"\x0a\x01k").1,
-        0,
-        "gRPC has the first stream"
-    );
+    assert_eq!(client.call(&mut world, "/etcdserverpb.KV/Range", b"\x0a\x01k").1, 0, "gRPC has the first stream");
     let mut exchange = |method: &[u8], path: &str, body: &[u8], stream: u32| {
         let (mut out, mut block) = (Vec::new(), Vec::new());
         hpack::put_header(&mut block, (2, b":method"), method);
@@ -226,10 +212,7 @@ fn calls_are_counted_under_etcds_names() {
             &before,
             "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 2",
         ),
-        (
-            &before,
-            "{grpc_code=\"OK\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1",
-        ),
+        (&before, "{grpc_code=\"OK\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1"),
         (
             &before,
             "{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1",
@@ -243,9 +226,6 @@ fn calls_are_counted_under_etcds_names() {
             "{grpc_code=\"Canceled\",grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 2",
         ),
     ] {
-        assert!(
-            page.contains(&format!("\n{line}")) || page.contains(&format!("_total{line}\n")),
-            "{line}: {page}"
-        );
+        assert!(page.contains(&format!("\n{line}")) || page.contains(&format!("_total{line}\n")), "{line}: {page}");
     }
 }

@@ -10,8 +10,7 @@ const TOO_LARGE: (u8, &str) = (3, "etcdserver: request is too large");
 fn a_request_that_no_batch_can_hold_is_rejected() {
     let mut world = world();
     let mut client = Client::new(&mut world, 1);
-    for (path, field) in [("/etcdserverpb.Auth/RoleRevokePermission", 2), ("/etcdserverpb.KV/DeleteRange", 2)]
-    {
+    for (path, field) in [("/etcdserverpb.Auth/RoleRevokePermission", 2), ("/etcdserverpb.KV/DeleteRange", 2)] {
         let mut message = Vec::new();
         put_bytes(&mut message, 1, b"a");
         put_bytes(&mut message, field, &vec![b'x'; (2 << 20) - 16]);

@@ -102,11 +102,7 @@ fn the_key_of_a_disconnected_caller_is_removed() {
         }
         world.disconnect(caller);
         world.run_until_idle();
-        assert_eq!(
-            count_keys(&mut world, &mut other_client, "k"),
-            u64::from(is_waiting),
-            "waits: {is_waiting}"
-        );
+        assert_eq!(count_keys(&mut world, &mut other_client, "k"), u64::from(is_waiting), "waits: {is_waiting}");
     }
 }
 

@@ -105,13 +105,7 @@ fn a_malformed_message_ends_its_call() {
         (PATHS[4], &b"\0\0\0\0\x01\x0a"[..], false, 13, "grpc: failed to unmarshal the received message: "),
         (PATHS[5], b"\0\0\0\0\x01\x08", false, 13, "grpc: failed to unmarshal the received message: "),
         (PATHS[4], b"\0\0\0\0\x09", true, 13, "unexpected EOF"),
-        (
-            PATHS[4],
-            b"\x01\0\0\0\x01x",
-            false,
-            13,
-            "grpc: compressed flag set with identity or empty encoding",
-        ),
+        (PATHS[4], b"\x01\0\0\0\x01x", false, 13, "grpc: compressed flag set with identity or empty encoding"),
         (PATHS[0], b"\x02\0\0\0\x01x", true, 13, "grpc: received unexpected payload format 2"),
         (PATHS[0], b"\0\0\0\0\x09xx", true, 2, "unexpected EOF"),
         (PATHS[0], b"", true, 2, "EOF"),
@@ -131,9 +125,7 @@ fn a_malformed_message_ends_its_call() {
         put_frame_header(&mut out, bytes.len(), frame::DATA, u8::from(is_last) * frame::END_STREAM, stream);
         out.extend_from_slice(bytes);
         let events = client.exchange(&mut world, &out);
-        let Some(GrpcEvent::Ended(_, actual_code, actual_text)) = events.last() else {
-            panic!("{path}: {events:?}")
-        };
+        let Some(GrpcEvent::Ended(_, actual_code, actual_text)) = events.last() else { panic!("{path}: {events:?}") };
         assert!(*actual_code == code && actual_text.starts_with(text), "{path}: {actual_code} {actual_text}");
         assert!(!text.ends_with(": ") || actual_text.ends_with(parse_error), "{actual_text}");
     }
@@ -149,10 +141,8 @@ fn calls_and_connections_per_client_are_limited() {
     let calls: Vec<u32> =
         (0..STREAMS_MAX + 2).map(|_| client.grpc.start_call(&mut out, "/etcdserverpb.Watch/Watch")).collect();
     let events = client.exchange(&mut world, &out);
-    let rejected: Vec<u32> = events
-        .iter()
-        .map(|events| if let GrpcEvent::Ended(stream, ..) = events { *stream } else { 0 })
-        .collect();
+    let rejected: Vec<u32> =
+        events.iter().map(|events| if let GrpcEvent::Ended(stream, ..) = events { *stream } else { 0 }).collect();
     assert_eq!(rejected, calls[STREAMS_MAX..]);
     assert_eq!(Client::new(&mut world, 1).call(&mut world, PATHS[1], b"\x0a\x01k").1, 0);
     let third_conn = world.connect_to(2, CLIENT_LISTENER);

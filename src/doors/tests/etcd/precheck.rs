@@ -26,14 +26,9 @@ fn number(field: u8, value: u64) -> Vec<u8> {
 fn world_with_users() -> (World, Client, Client) {
     let mut world = world();
     enable_auth(&mut world);
-    let (mut root, ann) = (
-        Client::with_subject(&mut world, 0, Some("CN=root")),
-        Client::with_subject(&mut world, 1, Some("CN=ann")),
-    );
-    assert_eq!(
-        root.call(&mut world, "/etcdserverpb.Lease/LeaseGrant", &[number(1, 60), number(2, 7)].concat()).1,
-        0
-    );
+    let (mut root, ann) =
+        (Client::with_subject(&mut world, 0, Some("CN=root")), Client::with_subject(&mut world, 1, Some("CN=ann")));
+    assert_eq!(root.call(&mut world, "/etcdserverpb.Lease/LeaseGrant", &[number(1, 60), number(2, 7)].concat()).1, 0);
     assert_eq!(root.call(&mut world, PUT, &[encode_pair(b"x", b""), number(3, 7)].concat()).1, 0);
     world.logged_commands.clear();
     (world, root, ann)
@@ -42,11 +37,8 @@ fn world_with_users() -> (World, Client, Client) {
 #[test]
 fn denied_calls_are_not_logged() {
     let (mut world, _, ann) = world_with_users();
-    let (eve, anonymous, mut forger) = (
-        Client::with_subject(&mut world, 2, Some("CN=eve")),
-        Client::new(&mut world, 3),
-        Client::new(&mut world, 4),
-    );
+    let (eve, anonymous, mut forger) =
+        (Client::with_subject(&mut world, 2, Some("CN=eve")), Client::new(&mut world, 3), Client::new(&mut world, 4));
     forger.grpc.token = b"1.0.00".to_vec();
     let key = || encode_pair(b"x", b"");
     for (mut client, code) in [(ann, 7), (eve, 7), (anonymous, 3), (forger, 16)] {
@@ -69,11 +61,7 @@ fn denied_calls_are_not_logged() {
             ("/v3electionpb.Election/Proclaim", encode_pair(&encode_pair(b"x", b"x/7"), b"")),
             ("/v3electionpb.Election/Resign", encode_pair(&encode_pair(b"x", b"x/7"), b"")),
         ] {
-            assert_eq!(
-                (client.call(&mut world, path, &message).1, world.logged_commands.len()),
-                (code, 0),
-                "{path}"
-            );
+            assert_eq!((client.call(&mut world, path, &message).1, world.logged_commands.len()), (code, 0), "{path}");
         }
         client.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"");
         assert_ne!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &key()).1, 0);
@@ -92,10 +80,7 @@ fn a_writer_needs_one_precheck_until_a_denial_or_a_change_of_roles() {
     };
     let results = [b"a", b"a", b"x", b"x", b"a", b"a"].map(|key| call(&mut world, PUT, key));
     assert_eq!(results, [(0, 2, 1), (0, 0, 1), (7, 0, 1), (7, 1, 0), (0, 1, 1), (0, 0, 1)]);
-    assert_eq!(
-        root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &encode_pair(b"ann", b"writer")).1,
-        0
-    );
+    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &encode_pair(b"ann", b"writer")).1, 0);
     assert_eq!(call(&mut world, PUT, b"a"), (7, 1, 0));
     assert_eq!(call(&mut world, "/v3lockpb.Lock/Lock", b"a"), (7, 2, 1), "any user may grant the lease");
 }
@@ -113,10 +98,7 @@ fn renewals_stay_in_order_behind_a_precheck() {
         let lease = |events: &GrpcEvent| {
             if let GrpcEvent::Message(_, body) = events { Some(number_in(body, 2)) } else { None }
         };
-        assert!(
-            events.iter().filter_map(lease).eq(1..=3)
-                && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _)))
-        );
+        assert!(events.iter().filter_map(lease).eq(1..=3) && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _))));
         root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &encode_pair(b"ann", b"writer"));
     }
 }
@@ -137,10 +119,7 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     with_password(&mut world, &mut root, "UserChangePassword", b"right").unwrap();
     world.logged_commands.clear();
     let mut ann = Client::new(&mut world, 2);
-    assert_eq!(
-        (with_password(&mut world, &mut ann, "Authenticate", b"wrong"), world.logged_commands.len()),
-        (None, 0)
-    );
+    assert_eq!((with_password(&mut world, &mut ann, "Authenticate", b"wrong"), world.logged_commands.len()), (None, 0));
     ann.grpc.token = with_password(&mut world, &mut ann, "Authenticate", b"right").unwrap();
     assert_eq!(
         (ann.call(&mut world, PUT, &encode_pair(b"a", b"")).1, world.logged_commands.len()),
@@ -197,10 +176,7 @@ fn denied_native_requests_are_not_logged() {
     for conn in [first, plain] {
         assert_eq!(native_statuses(&mut world, conn, &[write(2), open]), [Status::UserEmpty as u16; 2]);
     }
-    assert_eq!(
-        native_statuses(&mut world, resumed, &[write(1), write(3)]),
-        [0, ErrorCode::UnknownOutcome as u16]
-    );
+    assert_eq!(native_statuses(&mut world, resumed, &[write(1), write(3)]), [0, ErrorCode::UnknownOutcome as u16]);
     let close = (RequestKind::CloseSession, 2, &9u64.to_le_bytes()[..]);
     assert_eq!(native_statuses(&mut world, forged, &[write(1), close]), [Status::SessionExpired as u16; 2]);
     assert!(world.logged_commands.is_empty());

@@ -41,9 +41,7 @@ fn a_put_is_visible_to_ranges_and_watches() {
     let stream = watcher.grpc.start_call(&mut out, "/etcdserverpb.Watch/Watch");
     let create_request = message(|out| put_message(out, 1, |out| put_bytes(out, 1, b"k")));
     watcher.grpc.write_message(&mut out, stream, &create_request, false);
-    let [GrpcEvent::Message(_, create_response)] = &watcher.exchange(&mut world, &out)[..] else {
-        panic!("no watch")
-    };
+    let [GrpcEvent::Message(_, create_response)] = &watcher.exchange(&mut world, &out)[..] else { panic!("no watch") };
     assert_eq!((number_in(create_response, 3), revision(create_response)), (1, 1));
 
     let (response, code, _) = writer.call(&mut world, PUT, &put_request(b"k", b"v"));
@@ -51,9 +49,7 @@ fn a_put_is_visible_to_ranges_and_watches() {
     let (response, code, _) = writer.call(&mut world, RANGE, &put_request(b"k", b""));
     assert_eq!((code, number_in(&response, 4), bytes_field(bytes_field(&response, 2), 5)), (0, 1, &b"v"[..]));
 
-    let [GrpcEvent::Message(_, notification)] = &watcher.exchange(&mut world, &[])[..] else {
-        panic!("no message")
-    };
+    let [GrpcEvent::Message(_, notification)] = &watcher.exchange(&mut world, &[])[..] else { panic!("no message") };
     let event = bytes_field(notification, 11);
     assert_eq!((revision(notification), bytes_field(bytes_field(event, 2), 1)), (2, &b"k"[..]));
 }

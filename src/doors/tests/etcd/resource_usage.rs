@@ -46,23 +46,14 @@ fn status_codes(events: Vec<GrpcEvent>) -> Vec<u8> {
 fn add_users(world: &mut World, client: &mut Client, count: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for n in 0..count {
-        client.grpc.call(
-            &mut out,
-            USER_ADD,
-            &encode_pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"),
-        );
+        client.grpc.call(&mut out, USER_ADD, &encode_pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"));
     }
     status_codes(client.exchange(world, &out))
 }
 
 fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
     let (mut compressed, mut header, mut out) = (Vec::new(), Vec::new(), Vec::new());
-    GzipStream::default().put(
-        &mut Compressor::default(),
-        &encode_pair(b"a", &vec![0; 500_000]),
-        true,
-        &mut compressed,
-    );
+    GzipStream::default().put(&mut Compressor::default(), &encode_pair(b"a", &vec![0; 500_000]), true, &mut compressed);
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
     for _ in 0..count {
         let start = out.len();
@@ -81,8 +72,7 @@ fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
 fn new_passwords_are_hashed_only_for_root() {
     let mut world = world();
     enable_auth(&mut world);
-    for (slot, name, expected) in [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])]
-    {
+    for (slot, name, expected) in [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])] {
         let mut client = Client::with_subject(&mut world, slot, name);
         assert_eq!(add_users(&mut world, &mut client, 1), expected);
         assert_eq!(world.password_worker.has_tasks(), expected.is_empty());
@@ -120,11 +110,7 @@ fn a_write_without_a_user_is_not_logged() {
     let mut world = world();
     let mut client = Client::new(&mut world, 0);
     publish_auth_enabled(&mut world);
-    assert_eq!(
-        client.call(&mut world, PUT, &encode_pair(b"a", b"")).1,
-        0,
-        "the node lags: authentication is off"
-    );
+    assert_eq!(client.call(&mut world, PUT, &encode_pair(b"a", b"")).1, 0, "the node lags: authentication is off");
     enable_auth(&mut world);
     world.logged_commands.clear();
     assert_eq!(client.call(&mut world, PUT, &encode_pair(b"a", b"")).1, 3);

@@ -38,18 +38,13 @@ fn an_alarm_is_raised_seen_and_disarmed() {
         let (raise_response, ..) = client.call(&mut world, ALARM, &alarm_request(1, 5, kind));
         let (list_response, ..) = client.call(&mut world, ALARM, &alarm_request(0, 0, 0));
         for response in [&raise_response, &list_response] {
-            assert_eq!(
-                (number_in(bytes_field(response, 2), 1), number_in(bytes_field(response, 2), 2)),
-                (5, kind)
-            );
+            assert_eq!((number_in(bytes_field(response, 2), 1), number_in(bytes_field(response, 2), 2)), (5, kind));
         }
         let (_, actual_code, response) = client.call(&mut world, PUT, b"\x0a\x01k");
         assert_eq!((actual_code, response.as_str()), (code, text));
         let (status, ..) = client.call(&mut world, STATUS, &[]);
         let errors: Vec<_> = fields(&status).filter(|(number, _)| *number == 8).collect();
-        assert!(
-            errors.iter().any(|(_, error)| error.bytes() == format!("memberID:5 alarm:{name}").as_bytes())
-        );
+        assert!(errors.iter().any(|(_, error)| error.bytes() == format!("memberID:5 alarm:{name}").as_bytes()));
         let reason = format!(r#"{{"health":"false","reason":"ALARM {name}"}}"#);
         assert_eq!(health(&mut world, "/health"), ("503".to_owned(), reason));
         assert_eq!(health(&mut world, &format!("/health?exclude={name}")), healthy);
@@ -95,10 +90,7 @@ fn a_downgrade_is_only_reported_in_the_status() {
     ] {
         assert_eq!(downgrade(0, version), response, "{version}");
     }
-    assert_eq!(
-        [downgrade(1, "3.6"), downgrade(1, "3.6"), downgrade(0, "3.6")],
-        ["3.7", in_progress, in_progress]
-    );
+    assert_eq!([downgrade(1, "3.6"), downgrade(1, "3.6"), downgrade(0, "3.6")], ["3.7", in_progress, in_progress]);
     let (status, ..) = client.call(&mut world, STATUS, &[]);
     assert_eq!(bytes_field(&status, 13), b"\x08\x01\x12\x053.6.0");
     let mut cancel = Vec::new();

@@ -65,17 +65,12 @@ fn a_certificate_names_its_user() {
     assert_eq!(put(&mut world, &mut ann, b"b").0, 0, "authentication is still disabled");
     enable_auth(&mut world);
     assert_eq!(put(&mut world, &mut ann, b"a").0, 3, "the connection had no user; it is now looked up again");
-    let (mut eve, mut anonymous) =
-        (Client::with_subject(&mut world, 1, Some("CN=eve")), Client::new(&mut world, 2));
+    let (mut eve, mut anonymous) = (Client::with_subject(&mut world, 1, Some("CN=eve")), Client::new(&mut world, 2));
     assert_eq!(put(&mut world, &mut ann, b"a"), (0, String::new()));
     assert_eq!(put(&mut world, &mut ann, b"b"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut world, &mut eve, b"a"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut world, &mut anonymous, b"a"), (3, "etcdserver: user name is empty".into()));
-    assert_eq!(
-        eve.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"").1,
-        0,
-        "AuthStatus needs no permission"
-    );
+    assert_eq!(eve.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"").1, 0, "AuthStatus needs no permission");
 
     let gateway = world.connect_as(3, CLIENT_LISTENER, Some("CN=ann"));
     world.send_bytes(gateway, b"POST /v3/kv/put HTTP/1.1\r\ncontent-length: 14\r\n\r\n{\"key\":\"YQ==\"}");
@@ -90,10 +85,8 @@ fn listing_leases_requires_read_permission_on_their_keys() {
     const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
     let mut world = world();
     enable_auth(&mut world);
-    let (mut root, mut ann) = (
-        Client::with_subject(&mut world, 0, Some("CN=root")),
-        Client::with_subject(&mut world, 1, Some("CN=ann")),
-    );
+    let (mut root, mut ann) =
+        (Client::with_subject(&mut world, 0, Some("CN=root")), Client::with_subject(&mut world, 1, Some("CN=ann")));
     for (lease, key) in [(7, &b"a"[..]), (8, b"b")] {
         let mut grant = Vec::new();
         put_number(&mut grant, 1, 60);
@@ -191,13 +184,7 @@ fn a_list_of_leases_keeps_its_user_on_later_pages() {
         world.turn();
     }
     enable_auth(&mut world);
-    let (response, code, _) = Client::with_subject(&mut world, 0, Some("CN=root")).call(
-        &mut world,
-        "/etcdserverpb.Lease/LeaseLeases",
-        b"",
-    );
-    assert_eq!(
-        (code, quorate_wire::protobuf::fields(&response).filter(|field| field.0 == 2).count()),
-        (0, 1500)
-    );
+    let (response, code, _) =
+        Client::with_subject(&mut world, 0, Some("CN=root")).call(&mut world, "/etcdserverpb.Lease/LeaseLeases", b"");
+    assert_eq!((code, quorate_wire::protobuf::fields(&response).filter(|field| field.0 == 2).count()), (0, 1500));
 }

@@ -21,10 +21,8 @@ fn send_request(world: &mut World, conn: ConnId, line: &str, body: &str) -> (u16
 fn read_response(world: &mut World, conn: ConnId) -> (u16, String, String) {
     world.run_until_idle();
     let response = String::from_utf8(world.take_bytes(conn)).unwrap();
-    let (head, body) = response
-        .split_once("\r\n\r\n")
-        .filter(|(head, _)| head.starts_with("HTTP"))
-        .unwrap_or(("", &response));
+    let (head, body) =
+        response.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP")).unwrap_or(("", &response));
     let index = head.lines().find_map(|line| line.strip_prefix("X-Etcd-Index: ")).unwrap_or_default();
     (head.get(9..12).map_or(0, |status| status.parse().unwrap()), index.into(), body.trim_end().into())
 }
@@ -34,13 +32,7 @@ fn keys_are_written_listed_and_compared() {
     let mut world = world();
     let conn = world.connect_to(0, CLIENT_LISTENER);
     for (line, body, status, index, text) in [
-        (
-            "GET /v2/keys/a",
-            "",
-            404,
-            "0",
-            r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#,
-        ),
+        ("GET /v2/keys/a", "", 404, "0", r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#),
         (
             "PUT /v2/keys/a/b%20c?ttl=",
             "value=x%2By+z",
@@ -76,13 +68,7 @@ fn keys_are_written_listed_and_compared() {
             "3",
             r#"{"action":"get","node":{"dir":true,"nodes":[{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"},{"modifiedIndex":3,"createdIndex":1,"key":"/a/b c","value":"y"}]}]}}"#,
         ),
-        (
-            "DELETE /v2/keys/a",
-            "",
-            403,
-            "3",
-            r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#,
-        ),
+        ("DELETE /v2/keys/a", "", 403, "3", r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#),
         (
             "DELETE /v2/keys/?recursive=true",
             "",
@@ -110,10 +96,7 @@ fn keys_are_written_listed_and_compared() {
         assert_eq!(send_request(&mut world, conn, line, body), (status, index.into(), text.into()), "{line}");
     }
     let range = send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
-    assert!(
-        range.contains(r#""revision":"1""#) && !range.contains("kvs"),
-        "nothing of it shows in v3: {range}"
-    );
+    assert!(range.contains(r#""revision":"1""#) && !range.contains("kvs"), "nothing of it shows in v3: {range}");
 }
 
 #[test]
@@ -121,10 +104,7 @@ fn a_waiter_receives_the_next_change() {
     let mut world = world();
     let [writer, key_watcher, stream_watcher, history_watcher] =
         [0, 1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
-    assert_eq!(
-        send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""),
-        (200, "0".into(), "".into())
-    );
+    assert_eq!(send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
     assert_eq!(
         send_request(&mut world, stream_watcher, "GET /v2/keys/d?wait=true&recursive=true&stream=true", "").0,
         200
@@ -133,10 +113,7 @@ fn a_waiter_receives_the_next_change() {
         assert_eq!(send_request(&mut world, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
     }
     let events = read_response(&mut world, key_watcher).2;
-    assert!(
-        events.contains(r#""key":"/d/a""#) && events.ends_with("\r\n0"),
-        "one event, and the end: {events}"
-    );
+    assert!(events.contains(r#""key":"/d/a""#) && events.ends_with("\r\n0"), "one event, and the end: {events}");
     let events = read_response(&mut world, stream_watcher).2;
     let keys: Vec<_> = events.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
     assert_eq!(keys, ["b", "a", "c"], "{events}");

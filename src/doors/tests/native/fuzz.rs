@@ -22,20 +22,14 @@ fn frame(kind: RequestKind, request: u64, body: &[u8]) -> Vec<u8> {
 fn random_bytes_do_not_crash_the_door() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
-        let mut world =
-            World::new(RequestLimits { writes: 1 + rng.below(20) as usize, ..RequestLimits::default() });
+        let mut world = World::new(RequestLimits { writes: 1 + rng.below(20) as usize, ..RequestLimits::default() });
         for slot in 0..4 {
             let conn = world.connect(slot);
             let mut stream = frame(RequestKind::Hello, 0, &Hello::default().encode());
             for n in 1..rng.between(2, 30) {
                 let body = random_body(&mut rng);
                 stream.extend(frame(
-                    *rng.pick(&[
-                        RequestKind::Write,
-                        RequestKind::Read,
-                        RequestKind::Watch,
-                        RequestKind::KeepAlive,
-                    ]),
+                    *rng.pick(&[RequestKind::Write, RequestKind::Read, RequestKind::Watch, RequestKind::KeepAlive]),
                     n,
                     &body,
                 ));
@@ -51,8 +45,7 @@ fn random_bytes_do_not_crash_the_door() {
             world.send_fragmented(conn, &stream, &mut rng);
         }
         world.run_until_idle();
-        let pending =
-            world.edge.counters().writes_pending.read() + world.edge.counters().reads_pending.read();
+        let pending = world.edge.counters().writes_pending.read() + world.edge.counters().reads_pending.read();
         assert_eq!(pending, 0, "seed {seed}: a request was never answered");
     }
 }
@@ -161,10 +154,7 @@ impl Client {
                     }
                 }
                 kind => {
-                    assert!(
-                        self.pending.remove(&header.request_id).is_some(),
-                        "seed {seed}: {kind:?} comes twice"
-                    );
+                    assert!(self.pending.remove(&header.request_id).is_some(), "seed {seed}: {kind:?} comes twice");
                     if kind == ResponseKind::Reply && self.session == 0 && header.request_id > OTHER_ID_BASE {
                         let reply = Reply::decode(&mut &body[..]).unwrap();
                         if reply.status == Status::Ok && reply.body.len() == 16 {
@@ -188,8 +178,7 @@ impl Client {
 fn writes_and_events_happen_exactly_once() {
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
-        let mut world =
-            World::new(RequestLimits { writes: 1 + rng.below(12) as usize, ..RequestLimits::default() });
+        let mut world = World::new(RequestLimits { writes: 1 + rng.below(12) as usize, ..RequestLimits::default() });
         let mut clients: Vec<Client> = (0..3).map(|_| Client::default()).collect();
         for (slot, client) in clients.iter_mut().enumerate() {
             client.reconnect(&mut world, slot as u32);
@@ -241,12 +230,7 @@ fn writes_and_events_happen_exactly_once() {
                 8 => {
                     let grant = Op::Grant(Grant { lease: 0, ttl_s: 5 });
                     client.send_request(&mut world, RequestKind::Write, &grant.encode(), true);
-                    client.send_request(
-                        &mut world,
-                        RequestKind::KeepAlive,
-                        &rng.below(5).to_le_bytes(),
-                        false,
-                    );
+                    client.send_request(&mut world, RequestKind::KeepAlive, &rng.below(5).to_le_bytes(), false);
                     world.send_to_edge(EdgeOut::Expired(vec![(1, rng.below(5))]));
                 }
                 9 if rng.chance(0.5) => client.reconnect(&mut world, slot as u32),
@@ -275,10 +259,7 @@ fn writes_and_events_happen_exactly_once() {
                 let first = *revisions.first().unwrap_or(&2);
                 let expected: Vec<u64> = (first..=world.machine.kv().revision()).collect();
                 assert_eq!(revisions, expected, "seed {seed} client {slot}: events lost or repeated");
-                assert!(
-                    first <= 4 || client.start_revision > 1,
-                    "seed {seed}: events before {first} are missing"
-                );
+                assert!(first <= 4 || client.start_revision > 1, "seed {seed}: events before {first} are missing");
             }
         }
         let counters = world.edge.counters();

@@ -55,8 +55,7 @@ fn concurrent_lists_per_client_are_limited() {
     world.take_frames(conn);
     let all_keys = Query::Range(Range { key: vec![0], end: vec![0], ..Range::default() }).encode();
     let mut frames = Vec::new();
-    (0..100)
-        .for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &all_keys));
+    (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &all_keys));
     world.send_bytes(conn, &frames);
     world.turn();
     let pending_reads = world.edge.counters().reads_pending.read();
@@ -72,8 +71,7 @@ fn pipelined_reads_of_a_large_value_wait_for_their_client() {
     let put = Put { key: b"k".to_vec(), value: vec![0; 300_000], ..Put::default() };
     send(&mut world, conn, RequestKind::Write, 1, &Op::Put(put).encode());
     world.take_frames(conn);
-    let (get, mut frames) =
-        (Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode(), Vec::new());
+    let (get, mut frames) = (Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode(), Vec::new());
     (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &get));
     world.net.stalled.push(conn);
     world.send_bytes(conn, &frames);

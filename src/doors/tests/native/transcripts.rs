@@ -10,9 +10,7 @@ use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{
-    self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag,
-};
+use quorate_realms::kv::ops::{self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag};
 use quorate_realms::reply::Reply;
 
 use crate::world::World;
@@ -97,8 +95,7 @@ impl ScriptRunner {
         let text = |index: usize| args.get(index).map_or(Vec::new(), |word| parse_bytes(word));
         let (kind, body) = match operation {
             "hello" => {
-                let hello =
-                    Hello { session: number(0), ttl_ms: number(1) as u32, last_seen_revision: number(2) };
+                let hello = Hello { session: number(0), ttl_ms: number(1) as u32, last_seen_revision: number(2) };
                 (RequestKind::Hello, hello.encode().to_vec())
             }
             "write" => {
@@ -117,13 +114,8 @@ impl ScriptRunner {
             "close" => (RequestKind::CloseSession, number(0).to_le_bytes().to_vec()),
             "watch" => {
                 let flags = if args.contains(&"before") { flag::PREV_KV } else { 0 };
-                let history = HistoryQuery {
-                    key: text(0),
-                    end: text(1),
-                    revision: number(2),
-                    flags,
-                    ..HistoryQuery::default()
-                };
+                let history =
+                    HistoryQuery { key: text(0), end: text(1), revision: number(2), flags, ..HistoryQuery::default() };
                 (RequestKind::Watch, rkyv::to_bytes::<rkyv::rancor::Failure>(&history).unwrap().into_vec())
             }
             "cancel" => (RequestKind::CancelWatch, number(0).to_le_bytes().to_vec()),
@@ -213,9 +205,7 @@ fn parse_bytes(word: &str) -> Vec<u8> {
 fn parse_op(words: &[&str]) -> Op {
     let number = |word: &str| word.parse::<u64>().unwrap();
     match *words {
-        ["put", key, value] => {
-            Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), ..Put::default() })
-        }
+        ["put", key, value] => Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), ..Put::default() }),
         ["put", key, value, "lease", lease] => {
             Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), lease: number(lease), flags: 0 })
         }

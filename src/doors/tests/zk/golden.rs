@@ -25,10 +25,8 @@ fn responses_match_a_captured_zookeeper_conversation() {
             ("> ", hex) => {
                 assert!(output.is_empty(), "after {request}: more than the reference says: {output:02x?}");
                 request = hex;
-                let bytes: Vec<u8> = parse_hex_pattern(hex)
-                    .into_iter()
-                    .map(|byte| byte.expect("a request is whole"))
-                    .collect();
+                let bytes: Vec<u8> =
+                    parse_hex_pattern(hex).into_iter().map(|byte| byte.expect("a request is whole")).collect();
                 harness.send_bytes(conn, &bytes);
                 harness.run_until_idle();
                 output = harness.take_output(conn).0;
@@ -37,10 +35,7 @@ fn responses_match_a_captured_zookeeper_conversation() {
                 let expected = parse_hex_pattern(hex);
                 let rest = output.split_off(output.len().min(expected.len()));
                 let is_match = output.len() == expected.len()
-                    && output
-                        .iter()
-                        .zip(&expected)
-                        .all(|(actual, want)| want.is_none_or(|want| want == *actual));
+                    && output.iter().zip(&expected).all(|(actual, want)| want.is_none_or(|want| want == *actual));
                 assert!(is_match, "after {request}:\n reference {hex}\n ours      {}", hex::encode(&output));
                 output = rest;
                 frame_count += 1;

@@ -52,18 +52,10 @@ struct SessionSet<'a> {
 impl SessionSet<'_> {
     /// Calls `f` with the session of `conn`. Skips a closing connection, as the edge stage does.
     fn with_session<R>(&mut self, conn: ConnId, f: impl FnOnce(&mut Session, &mut Cx<'_>) -> R) -> Option<R> {
-        let connection = self
-            .connections
-            .by_id
-            .get_mut(&conn)
-            .filter(|connection| connection.link.close_reason.is_none())?;
-        let mut cx = Cx::new(
-            self.connections.now,
-            conn,
-            self.connections.is_serving,
-            &mut connection.link,
-            self.pending,
-        );
+        let connection =
+            self.connections.by_id.get_mut(&conn).filter(|connection| connection.link.close_reason.is_none())?;
+        let mut cx =
+            Cx::new(self.connections.now, conn, self.connections.is_serving, &mut connection.link, self.pending);
         Some(f(&mut connection.session, &mut cx))
     }
 }
@@ -90,8 +82,7 @@ impl Harness {
     /// Creates the harness for edge `edge_id`. All edges of a node share `stats`.
     pub fn with_shared_stats(config: Config, stats: Arc<ServerStats>, edge_id: u8) -> Harness {
         let origin = Origin::new(NodeId(1), edge_id, BootCount(1));
-        let apply_ctx =
-            ApplyContext { index: Index(0), wall_ms: 1_700_000_000_000, ticks: Nanos(0), level: LEVEL };
+        let apply_ctx = ApplyContext { index: Index(0), wall_ms: 1_700_000_000_000, ticks: Nanos(0), level: LEVEL };
         let mut pending = PendingRequests::new(origin, RequestLimits::default());
         pending.cluster_view = Arc::new(ClusterView { level: LEVEL, ..ClusterView::default() });
         Harness {
@@ -115,8 +106,7 @@ impl Harness {
         let conn = ConnId { slot: self.next_slot, generation: 1 };
         self.next_slot += 1;
         let mut link = Link::default();
-        let mut cx =
-            Cx::new(self.connections.now, conn, self.connections.is_serving, &mut link, &mut self.pending);
+        let mut cx = Cx::new(self.connections.now, conn, self.connections.is_serving, &mut link, &mut self.pending);
         let session = self.door.open(&mut cx, quorate_doors::zk::PLAIN_LISTENER, from, identity);
         self.connections.by_id.insert(conn, Connection { session, link, input: Vec::new() });
         conn
@@ -154,8 +144,7 @@ impl Harness {
         let input = std::mem::take(&mut connection.input);
         let (door, mut sessions) =
             (&mut self.door, SessionSet { connections: &mut self.connections, pending: &mut self.pending });
-        let Some(consumed) = sessions.with_session(conn, |session, cx| door.on_bytes(session, cx, &input))
-        else {
+        let Some(consumed) = sessions.with_session(conn, |session, cx| door.on_bytes(session, cx, &input)) else {
             return;
         };
         self.connections.by_id.get_mut(&conn).expect("it is there").input = input[consumed.bytes..].to_vec();
@@ -163,10 +152,8 @@ impl Harness {
 
     /// Notifies the door that a snapshot has replaced the state.
     pub fn notify_snapshot(&mut self) {
-        self.door.on_snapshot_restored(&mut SessionSet {
-            connections: &mut self.connections,
-            pending: &mut self.pending,
-        });
+        self.door
+            .on_snapshot_restored(&mut SessionSet { connections: &mut self.connections, pending: &mut self.pending });
     }
 
     pub fn fire_alarm(&mut self, conn: ConnId) {
@@ -211,11 +198,7 @@ impl Harness {
             let (conn, token, _) = sessions.pending.complete_write(sequence);
             let (door, index) = (&mut self.door, self.apply_ctx.index);
             if conn.slot == quorate_doors::INTERNAL_SLOT {
-                door.on_internal_outcome(
-                    token,
-                    Outcome::Done { index, reply: &effects.reply },
-                    &mut sessions,
-                );
+                door.on_internal_outcome(token, Outcome::Done { index, reply: &effects.reply }, &mut sessions);
             }
             sessions.with_session(conn, |session, cx| {
                 door.on_outcome(session, cx, token, Outcome::Done { index, reply: &effects.reply });
@@ -246,8 +229,7 @@ impl Harness {
     fn serve_local_reads(&mut self) -> bool {
         let local = std::mem::take(&mut self.pending.local_reads);
         let had_reads = !local.items.is_empty();
-        let reads =
-            self.deferred_reads.defer_blocked(Reads { edge_id: 0, items: local.items, queries: local.bytes });
+        let reads = self.deferred_reads.defer_blocked(Reads { edge_id: 0, items: local.items, queries: local.bytes });
         self.serve_queries(&reads.items, &reads.queries);
         had_reads
     }
@@ -257,9 +239,8 @@ impl Harness {
         for item in items {
             assert_eq!(item.realm, RealmId::Tree as u8);
             let (mut reply, query) = (Vec::new(), &queries[start..item.end as usize]);
-            let view = self
-                .visits_per_turn
-                .and_then(|visits_per_turn| self.tree.view_for_query(query, visits_per_turn));
+            let view =
+                self.visits_per_turn.and_then(|visits_per_turn| self.tree.view_for_query(query, visits_per_turn));
             let response = match &view {
                 Some(view) => ReadResult::TreeView(view, query),
                 None => {
@@ -269,10 +250,8 @@ impl Harness {
             };
             start = item.end as usize;
             let Some(Requester { conn, token, .. }) = self.pending.complete_read(item.tag) else { continue };
-            let (door, mut sessions) = (
-                &mut self.door,
-                SessionSet { connections: &mut self.connections, pending: &mut self.pending },
-            );
+            let (door, mut sessions) =
+                (&mut self.door, SessionSet { connections: &mut self.connections, pending: &mut self.pending });
             sessions.with_session(conn, |session, cx| door.on_read_result(session, cx, token, response));
         }
     }
@@ -301,9 +280,7 @@ impl Harness {
     /// Completes the pending membership change with `verdict`, and returns that change.
     pub fn complete_member_change(&mut self, verdict: Verdict) -> MemberChange {
         let (tag, change) = self.pending.member_changes.pop().expect("the leader is asked");
-        let Some(Requester { conn, token, .. }) = self.pending.complete_read(tag) else {
-            panic!("no waiter")
-        };
+        let Some(Requester { conn, token, .. }) = self.pending.complete_read(tag) else { panic!("no waiter") };
         let (door, mut sessions) =
             (&mut self.door, SessionSet { connections: &mut self.connections, pending: &mut self.pending });
         sessions.with_session(conn, |session, cx| {

@@ -37,9 +37,8 @@ fn read_strings(reader: &mut Reader<'_>) -> Vec<String> {
 }
 
 fn list_descendants(harness: &mut Harness, client: &mut Client, path: &str) -> Vec<String> {
-    let mut paths = read_strings(&mut Reader::new(
-        &call(harness, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body,
-    ));
+    let mut paths =
+        read_strings(&mut Reader::new(&call(harness, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body));
     paths.sort();
     paths
 }
@@ -62,12 +61,8 @@ fn listings_do_not_depend_on_the_length_of_a_turn() {
             assert_eq!(read_strings(&mut body), names);
             assert_eq!((Stat::read(&mut body).unwrap().num_children, body.rest()), (3, &[][..]));
         }
-        let reply = call(
-            &mut harness,
-            &mut client,
-            op::LIST_WITH_DATA,
-            &[read_record("/t", false), vec![1, 1, 1]].concat(),
-        );
+        let reply =
+            call(&mut harness, &mut client, op::LIST_WITH_DATA, &[read_record("/t", false), vec![1, 1, 1]].concat());
         let mut body = Reader::new(&reply.body);
         assert_eq!(read_strings(&mut body), ["a", "b"]);
         Stat::read(&mut body).unwrap();
@@ -122,22 +117,14 @@ fn a_large_subtree_is_removed_entirely_or_not_at_all() {
     watcher.call(&mut harness, op::EXISTS, &read_record("/t/a/x/7", true));
 
     let removal = (op::REMOVE_RECURSIVE, path_and_int("/t", 3005));
-    client.call(
-        &mut harness,
-        op::MULTI,
-        &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]),
-    );
-    assert_eq!(
-        client.call(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err,
-        code::NOT_EMPTY
-    );
+    client.call(&mut harness, op::MULTI, &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]));
+    assert_eq!(client.call(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err, code::NOT_EMPTY);
     assert_eq!(
         (list_descendants(&mut harness, &mut client, "/t").len(), watcher.receive(&mut harness)),
         (3004, vec![])
     );
 
-    let reply =
-        client.call(&mut harness, op::MULTI, &multi_record(&[removal, (op::CREATE, create_record("/t"))]));
+    let reply = client.call(&mut harness, op::MULTI, &multi_record(&[removal, (op::CREATE, create_record("/t"))]));
     assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::REMOVE_RECURSIVE, code::OK));
     assert_eq!(watch_events(&watcher.receive(&mut harness)), [(reply.zxid, 2, "/t/a/x/7".into())]);
     assert!(list_descendants(&mut harness, &mut client, "/t").is_empty());
@@ -169,8 +156,7 @@ fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
         writer.call(&mut harness, op::CREATE, &create_record(path));
     }
     writer.call(&mut harness, op::SET_DATA, &set_record("/t/a"));
-    let paths: Vec<String> =
-        watch_events(&keeper.receive(&mut harness)).into_iter().map(|event| event.2).collect();
+    let paths: Vec<String> = watch_events(&keeper.receive(&mut harness)).into_iter().map(|event| event.2).collect();
     assert_eq!(paths, ["/later", "/t/b", "/t/a"]);
     assert_eq!(zk_client.receive(&mut harness), []);
 }
@@ -180,10 +166,8 @@ fn a_write_waits_for_only_one_of_many_recursive_removals() {
     let (mut harness, mut writer) = setup();
     let mut removers = [(); 3].map(|()| Client::new(&mut harness));
     let zxid_before = harness.tree.zxid() as i64;
-    let failing_multi = multi_record(&[
-        (op::REMOVE_RECURSIVE, path_and_int("/t", 100)),
-        (op::CHECK, path_and_int("/none", -1)),
-    ]);
+    let failing_multi =
+        multi_record(&[(op::REMOVE_RECURSIVE, path_and_int("/t", 100)), (op::CHECK, path_and_int("/none", -1))]);
     for remover in &mut removers {
         remover.send(&mut harness, op::MULTI, &failing_multi);
         remover.send(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 2));

@@ -63,10 +63,7 @@ fn a_login_needs_the_right_password() {
         let reply = login(&mut client, &mut harness, |nonce| digest_response(user, password, nonce, authzid));
         assert!(reply.err == 0 && sasl_token(&reply).unwrap().starts_with("rspauth="), "{reply:?}");
         let identities = client.call(&mut harness, op::WHO_AM_I, &[]).body;
-        assert!(
-            identities.ends_with(&[&path_record("sasl")[..], &path_record(user)].concat()),
-            "{identities:?}"
-        );
+        assert!(identities.ends_with(&[&path_record("sasl")[..], &path_record(user)].concat()), "{identities:?}");
     }
     type Mutation = fn(String) -> String;
     let bad_logins: [(&str, &str, Mutation); 6] = [
@@ -79,8 +76,7 @@ fn a_login_needs_the_right_password() {
     ];
     for (user, password, mutate) in bad_logins {
         let mut client = Client::new(&mut harness);
-        let reply =
-            login(&mut client, &mut harness, |nonce| mutate(digest_response(user, password, nonce, None)));
+        let reply = login(&mut client, &mut harness, |nonce| mutate(digest_response(user, password, nonce, None)));
         assert_eq!((reply.err, sasl_token(&reply)), (code::AUTH_FAILED, None), "{user}");
         assert!(harness.take_output(client.conn).1, "the connection ends");
     }
@@ -109,8 +105,7 @@ fn an_acl_can_name_a_sasl_user() {
 
 #[test]
 fn requests_are_rejected_until_the_client_authenticates() {
-    let mut harness =
-        harness(Config { required_schemes: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
+    let mut harness = harness(Config { required_schemes: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
     for (code, record) in [(op::PING, vec![]), (op::EXISTS, read_record("/", false)), (99, vec![])] {
         let mut client = Client::new(&mut harness);
         client.send(&mut harness, code, &record);

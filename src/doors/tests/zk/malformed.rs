@@ -7,8 +7,7 @@ use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::{code, op};
 
 use super::requests::{
-    Client, connect_frame, create_record, harness, parse_frames, path_and_int, path_record, read_record,
-    set_record,
+    Client, connect_frame, create_record, harness, parse_frames, path_and_int, path_record, read_record, set_record,
 };
 
 /// Sends one request in a new session. Returns the error code and whether the connection closed. Checks that a second session
@@ -97,9 +96,7 @@ fn the_handshake_comes_first_and_only_once() {
 
 #[test]
 fn timeouts_are_clamped() {
-    for (requested, granted) in
-        [(0, 4_000), (-5, 4_000), (i32::MIN, 4_000), (5_000, 5_000), (i32::MAX, 40_000)]
-    {
+    for (requested, granted) in [(0, 4_000), (-5, 4_000), (i32::MIN, 4_000), (5_000, 5_000), (i32::MAX, 40_000)] {
         let mut harness = harness();
         let conn = harness.connect("10.0.0.7:999".parse().unwrap());
         let mut frame = connect_frame(0, 0, &[0; 16]);
@@ -150,14 +147,9 @@ fn invalid_paths_are_rejected() {
         let (err, is_closing) = call_in_new_session(op::CREATE, &create_with_acl(path, Some(acl::OPEN)));
         let path_text = String::from_utf8_lossy(path);
         // A missing parent takes precedence over a bad path.
-        assert!(
-            matches!(err, Some(code::BAD_ARGUMENTS | code::NO_NODE)) && !is_closing,
-            "{path_text}: {err:?}"
-        );
-        let (err, is_closing) = call_in_new_session(
-            op::GET_DATA,
-            &[&create_with_acl(path, None)[..4 + path.len()], &[0]].concat(),
-        );
+        assert!(matches!(err, Some(code::BAD_ARGUMENTS | code::NO_NODE)) && !is_closing, "{path_text}: {err:?}");
+        let (err, is_closing) =
+            call_in_new_session(op::GET_DATA, &[&create_with_acl(path, None)[..4 + path.len()], &[0]].concat());
         assert!((path.is_empty() || err == Some(code::NO_NODE)) && !is_closing, "{path_text}: {err:?}");
     }
     for path in [&long_path, &deep_path] {
@@ -182,18 +174,11 @@ fn invalid_acls_are_rejected() {
             (Some(code::INVALID_ACL), false)
         );
     }
-    assert_eq!(
-        call_in_new_session(op::CREATE, &create_with_acl(b"/a", None)),
-        (Some(code::INVALID_ACL), false)
-    );
+    assert_eq!(call_in_new_session(op::CREATE, &create_with_acl(b"/a", None)), (Some(code::INVALID_ACL), false));
     let mut huge_record = path_record("/a");
     huge_record.put_bytes(b"v");
     huge_record.put_i32(i32::MAX);
-    assert_eq!(
-        call_in_new_session(op::CREATE, &huge_record),
-        (None, true),
-        "more entries than the frame could hold"
-    );
+    assert_eq!(call_in_new_session(op::CREATE, &huge_record), (None, true), "more entries than the frame could hold");
     let repeated_acl = |count| encode_acl(&vec![(31, &b"world"[..], &b"anyone"[..]); count]);
     assert_eq!(
         call_in_new_session(op::CREATE, &create_with_acl(b"/a", Some(&repeated_acl(600)))),
@@ -259,11 +244,7 @@ fn a_flood_of_pings_is_subject_to_backpressure() {
     let mut reply_count = 0;
     while reply_count < 500_000 {
         let (out, is_closing) = harness.take_output(client.conn);
-        assert!(
-            !is_closing && !out.is_empty() && out.len() <= UNSENT_BYTES_MAX + 64,
-            "{} bytes wait",
-            out.len()
-        );
+        assert!(!is_closing && !out.is_empty() && out.len() <= UNSENT_BYTES_MAX + 64, "{} bytes wait", out.len());
         reply_count += parse_frames(&out).len();
         harness.send_bytes(client.conn, &[]); // The door resumes once the client has read.
     }

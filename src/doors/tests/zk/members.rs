@@ -10,8 +10,7 @@ use super::harness::Harness;
 use super::requests::{Client, path_record, read_record};
 
 const TWO_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\n";
-const THREE_MEMBERS: &str =
-    "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.4=d:1:1:participant\n";
+const THREE_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.4=d:1:1:participant\n";
 
 fn harness() -> Harness {
     let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".to_owned());
@@ -50,19 +49,14 @@ fn the_reply_contains_the_updated_configuration() {
     let xid = client.send(&mut harness, op::RECONFIG, &join_record());
     let read_xid = client.send(&mut harness, op::GET_DATA, &read_record("/zookeeper/config", false));
     harness.run_until_idle();
-    let MemberChange::Reconfigure { from, to } = harness.complete_member_change(Verdict::Done) else {
-        panic!()
-    };
+    let MemberChange::Reconfigure { from, to } = harness.complete_member_change(Verdict::Done) else { panic!() };
     assert_eq!((from.len(), to.len(), to[2].node), (2, 3, NodeId(4)));
     harness.run_until_idle();
     assert!(client.receive(&mut harness).is_empty(), "the state does not show it yet");
     apply_config(&mut harness, THREE_MEMBERS);
     harness.run_until_idle();
     let replies = client.receive(&mut harness);
-    assert_eq!(
-        replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(),
-        [(xid, 0), (read_xid, 0)]
-    );
+    assert_eq!(replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(), [(xid, 0), (read_xid, 0)]);
     let data = Reader::new(&replies[0].body).bytes().unwrap().unwrap();
     assert!(data.starts_with(THREE_MEMBERS.as_bytes()) && replies[0].body == replies[1].body);
 }

@@ -40,24 +40,17 @@ fn the_id_of_a_session_does_not_reveal_its_password() {
         let mut owner = Client::new(&mut harness);
         owner.call(&mut harness, op::CREATE, &create_ephemeral("/lock"));
         let guesses = [wire::password(owner.session), Client::new(&mut harness).password];
-        assert!(
-            !guesses.iter().any(|guess| can_resume(&mut harness, owner.session, *guess)),
-            "{local_sessions:?}"
-        );
+        assert!(!guesses.iter().any(|guess| can_resume(&mut harness, owner.session, *guess)), "{local_sessions:?}");
         assert!(!harness.take_output(owner.conn).1, "the owner keeps its connection");
         harness.disconnect(owner.conn);
-        assert!(
-            !guesses.iter().any(|guess| can_resume(&mut harness, owner.session, *guess)),
-            "{local_sessions:?}"
-        );
+        assert!(!guesses.iter().any(|guess| can_resume(&mut harness, owner.session, *guess)), "{local_sessions:?}");
         assert!(can_resume(&mut harness, owner.session, owner.password), "{local_sessions:?}");
     }
 }
 
 #[test]
 fn each_cluster_has_its_own_passwords() {
-    let [first, second] =
-        [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off, LIMITS_LEVEL)));
+    let [first, second] = [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off, LIMITS_LEVEL)));
     assert!(first.session == second.session && first.password != second.password);
 }
 

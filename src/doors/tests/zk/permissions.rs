@@ -100,17 +100,11 @@ fn test_case(code: i32) -> TestCase {
             Denied(create("/hers/new", None), "/hers/new")
         }
         op::CREATE_TTL => Denied(create("/hers/new", Some(1000)), "/hers/new"),
-        op::DELETE | op::TRY_REMOVE | op::REMOVE_RECURSIVE => {
-            Denied(path_and_int("/hers/child", -1), "/hers/child")
-        }
+        op::DELETE | op::TRY_REMOVE | op::REMOVE_RECURSIVE => Denied(path_and_int("/hers/child", -1), "/hers/child"),
         op::CHECK_NOT_EXISTS | op::LIST_RECURSIVE => Denied(path_and_int("/hers", -1), "/hers"),
         op::CHECK_STAT => Denied([path_and_int("/hers", -1), vec![0xff; 68]].concat(), "/hers"),
-        op::FILTERED_LIST | op::LIST_WITH_DATA => {
-            Denied([read_record("/hers", true), vec![0, 1, 1]].concat(), "/hers")
-        }
-        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
-            Denied(read_record("/hers", true), "/hers")
-        }
+        op::FILTERED_LIST | op::LIST_WITH_DATA => Denied([read_record("/hers", true), vec![0, 1, 1]].concat(), "/hers"),
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => Denied(read_record("/hers", true), "/hers"),
         op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => Denied(path_record("/hers"), "/hers"),
         op::SET_DATA => Denied(set_record("/hers"), "/hers"),
         op::SET_ACL => {
@@ -131,9 +125,7 @@ fn test_case(code: i32) -> TestCase {
         op::GET_EPHEMERALS | op::SYNC => Harmless(path_record("/")),
         op::PING | op::WHO_AM_I | op::CLOSE_SESSION => Harmless(Vec::new()),
         // Clients cannot send these as standalone requests.
-        op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => {
-            Harmless(path_and_int("/hers", -1))
-        }
+        op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => Harmless(path_and_int("/hers", -1)),
         unknown_op => panic!("say here how {} is tried, and what is to come of it", op::name(unknown_op)),
     }
 }
@@ -167,8 +159,7 @@ const CALLERS: [Caller; 7] = [
 
 impl Caller {
     fn connect(&self, harness: &mut Harness) -> Client {
-        let identity =
-            self.subject.map(|subject| Identity { subject: subject.into(), ..Identity::default() });
+        let identity = self.subject.map(|subject| Identity { subject: subject.into(), ..Identity::default() });
         let conn = harness.connect_as("10.0.0.66:6".parse().unwrap(), identity.as_ref());
         let mut client = Client::handshake(harness, conn);
         if let Some(password) = self.password {

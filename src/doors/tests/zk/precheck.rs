@@ -9,10 +9,7 @@ use super::requests::{Client, create_record, harness, multi_record, path_and_int
 /// Returns a bench with the protected znode `/hers`, and a new client without credentials.
 fn harness_with_acl() -> (Harness, Client) {
     let mut harness = harness();
-    assert_eq!(
-        Client::new(&mut harness).call(&mut harness, op::CREATE, &permissions::create("/hers", None)).err,
-        0
-    );
+    assert_eq!(Client::new(&mut harness).call(&mut harness, op::CREATE, &permissions::create("/hers", None)).err, 0);
     let client = Client::new(&mut harness);
     (harness, client)
 }

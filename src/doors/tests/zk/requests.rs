@@ -182,11 +182,7 @@ fn replies_are_always_sent_in_request_order() {
     let frames = client.receive(&mut harness);
     assert_eq!(frames.iter().map(|frame| frame.xid).collect::<Vec<_>>(), [1, 2, -2, 3, 4, 5, 6, 7]);
     assert!(frames.iter().all(|frame| frame.err == 0));
-    assert_eq!(
-        &frames[1].body[..5],
-        b"\0\0\0\x01v",
-        "the read sees the write before it and not the one behind"
-    );
+    assert_eq!(&frames[1].body[..5], b"\0\0\0\x01v", "the read sees the write before it and not the one behind");
     assert_eq!(&frames[4].body[..5], b"\0\0\0\x01w");
     assert_eq!(frames[5].body, path_record("/x"));
     assert_eq!(Stat::read(&mut Reader::new(&frames[6].body)).unwrap().version, 1);
@@ -311,8 +307,7 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     assert_eq!(output, (expired_response, true), "an unknown session");
     let (_, output) = reattach(&mut harness, old_client.session, wire::password(old_client.session), 1 << 40);
     assert_eq!(output, (vec![], true), "a client ahead of us hears nothing");
-    let (conn, (out, is_closing)) =
-        reattach(&mut harness, old_client.session, wire::password(old_client.session), 2);
+    let (conn, (out, is_closing)) = reattach(&mut harness, old_client.session, wire::password(old_client.session), 2);
     assert_eq!((out.len(), is_closing), (41, false));
     assert!(harness.take_output(old_client.conn).1, "the old connection ends");
     harness.disconnect(old_client.conn);
@@ -323,8 +318,7 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     let mut payload = new_client.session.to_be_bytes().to_vec();
     payload.extend_from_slice(&5000i32.to_be_bytes());
     let origin = Origin::new(NodeId(2), 0, BootCount(1));
-    let envelope =
-        Envelope { realm: 2, kind: kind::ATTACH_SESSION, origin, sequence: 1, ..Envelope::default() };
+    let envelope = Envelope { realm: 2, kind: kind::ATTACH_SESSION, origin, sequence: 1, ..Envelope::default() };
     harness.apply_command(&Command { envelope, payload: &payload });
     assert!(harness.take_output(new_client.conn).1);
 }
@@ -484,11 +478,7 @@ fn bad_input_gets_the_expected_response() {
     for code in [op::CHECK, op::DELETE_CONTAINER, 0, 999, -10] {
         assert_eq!(call(code, &path_and_int("/a", 0)), (Some(code::UNIMPLEMENTED), true), "operation {code}");
     }
-    assert_eq!(
-        call(op::CREATE, &path_record("/a")),
-        (Some(code::MARSHALLING_ERROR), false),
-        "a short record"
-    );
+    assert_eq!(call(op::CREATE, &path_record("/a")), (Some(code::MARSHALLING_ERROR), false), "a short record");
     assert_eq!(call(op::GET_DATA, &[0xff, 0xff, 0xff, 0xf0]), (None, true), "a negative length");
     assert_eq!(call(op::GET_DATA, &[0x7f, 0, 0, 0]), (None, true), "a length beyond the frame");
     assert_eq!(call(op::MULTI, &[0, 0, 0, 14, 0]), (Some(code::MARSHALLING_ERROR), false), "half a header");

@@ -12,20 +12,13 @@ impl Connections {
         let (_, bytes, conn) = self.largest_call;
         let connection = self.slots.get(conn.slot as usize).and_then(Option::as_ref);
         let client = connection.filter(|connection| connection.generation == conn.generation);
-        let client = client.map_or("a disconnected client".into(), |connection| {
-            format!("the client at {}", connection.remote_ip)
-        });
+        let client = client
+            .map_or("a disconnected client".into(), |connection| format!("the client at {}", connection.remote_ip));
         format!("{client} was given {} KiB at once", bytes >> 10)
     }
 
     /// Closes a connection immediately and discards its unsent output.
-    pub(super) fn disconnect(
-        &mut self,
-        doors: &mut Doors,
-        conn: ConnId,
-        reason: &'static str,
-        net: &mut impl Net,
-    ) {
+    pub(super) fn disconnect(&mut self, doors: &mut Doors, conn: ConnId, reason: &'static str, net: &mut impl Net) {
         self.log_disconnect(conn, reason);
         net.abort(conn);
         self.remove(doors, conn);

@@ -7,13 +7,7 @@ use quorate_doors::{Consumed, Doors, PendingRequests, StopReason};
 use super::{Connections, InputBlock, find};
 
 impl Connections {
-    pub(in crate::edge) fn on_bytes(
-        &mut self,
-        doors: &mut Doors,
-        conn: ConnId,
-        bytes: &[u8],
-        net: &mut impl Net,
-    ) {
+    pub(in crate::edge) fn on_bytes(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8], net: &mut impl Net) {
         self.counters.bytes_in.add(bytes.len() as u64);
         let Some(connection) = find(&mut self.slots, conn) else { return };
         if connection.link.close_reason.is_some() {
@@ -62,8 +56,7 @@ impl Connections {
             let Some(consumed) = self.offer_to_session(doors, conn, rest) else { return };
             remaining = &rest[consumed.bytes..];
             input_block = self.block_reason(conn, consumed.stop);
-            needed_bytes =
-                if input_block.is_some() { 1 } else { needed_frame_len(consumed.stop, remaining.len()) };
+            needed_bytes = if input_block.is_some() { 1 } else { needed_frame_len(consumed.stop, remaining.len()) };
         }
         if remaining.is_empty() && input_block.is_none() {
             return self.store_input(conn, Vec::new(), 1, InputBlock::Unblocked, net);
@@ -88,8 +81,7 @@ impl Connections {
             StopReason::SessionBusy => Some(InputBlock::Session),
             StopReason::NoPermits => Some(InputBlock::Permits),
             StopReason::NeedBytes(_)
-                if connection.link.unsent_bytes() + connection.sending_bytes
-                    > self.limits.output_high_water_bytes =>
+                if connection.link.unsent_bytes() + connection.sending_bytes > self.limits.output_high_water_bytes =>
             {
                 Some(InputBlock::Output)
             }
@@ -107,8 +99,7 @@ impl Connections {
     ) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let is_empty = input.is_empty();
-        (connection.input, connection.needed_bytes, connection.input_block) =
-            (input, needed_bytes, input_block);
+        (connection.input, connection.needed_bytes, connection.input_block) = (input, needed_bytes, input_block);
         self.update_send_blocked(conn);
         match input_block {
             InputBlock::Unblocked => return self.set_paused(conn, false, net),
@@ -165,8 +156,7 @@ impl Connections {
             }
         }
         let is_admitted = |conn: &ConnId| {
-            find(&mut self.slots, *conn)
-                .is_some_and(|connection| self.pending.can_admit_from(&connection.link))
+            find(&mut self.slots, *conn).is_some_and(|connection| self.pending.can_admit_from(&connection.link))
         };
         self.pending.can_admit() && self.parked.iter().any(is_admitted)
     }

@@ -26,9 +26,7 @@ impl Connections {
     pub(in crate::edge) fn serve_admin_requests(&mut self, doors: &Doors) -> bool {
         for command in self.admin_handle.take_commands() {
             match command {
-                EdgeCommand::Disconnect(conn) => {
-                    self.pending.evicted.push((conn, "an operator closed the connection"))
-                }
+                EdgeCommand::Disconnect(conn) => self.pending.evicted.push((conn, "an operator closed the connection")),
                 EdgeCommand::Write(write, payload) => self.with_door_context(u32::MAX, |cx| {
                     cx.write(&write, 0, |out| out.extend_from_slice(&payload));
                 }),
@@ -59,12 +57,9 @@ impl Connections {
             return true;
         }
         let Listing { top, count_by_door: counts, .. } = std::mem::take(&mut self.listing);
-        let rows =
-            top.into_rows().filter_map(|(_, (conn, request_rate))| self.row(doors, conn, request_rate));
-        self.admin_handle
-            .publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door: counts });
-        self.listing =
-            Listing { completed_request: request_id, completed_at: self.now, ..Listing::default() };
+        let rows = top.into_rows().filter_map(|(_, (conn, request_rate))| self.row(doors, conn, request_rate));
+        self.admin_handle.publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door: counts });
+        self.listing = Listing { completed_request: request_id, completed_at: self.now, ..Listing::default() };
         false
     }
 
@@ -75,13 +70,6 @@ impl Connections {
         let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
         let (door, remote_addr) =
             (NAMES[usize::from(connection.door_index)], (connection.remote_ip, connection.remote_port));
-        Some(ConnectionInfo {
-            conn,
-            door,
-            remote_addr,
-            client,
-            request_rate,
-            unread_bytes: connection.unsent_bytes(),
-        })
+        Some(ConnectionInfo { conn, door, remote_addr, client, request_rate, unread_bytes: connection.unsent_bytes() })
     }
 }

@@ -102,12 +102,7 @@ impl Connections {
                 && let Some(conn) = self.conn_at(slot)
             {
                 self.counters.cut_crowded.add(1);
-                self.disconnect(
-                    doors,
-                    conn,
-                    "--memory is used up, and its long read keeps old data in memory",
-                    net,
-                );
+                self.disconnect(doors, conn, "--memory is used up, and its long read keeps old data in memory", net);
             }
         }
     }
@@ -118,10 +113,7 @@ impl Connections {
         for (slot, connection) in (0..).zip(&self.slots) {
             let Some(connection) = connection else { continue };
             let conn = ConnId { slot, generation: connection.generation };
-            by_address
-                .entry(connection.remote_ip.to_canonical())
-                .or_default()
-                .push((connection.usage.total(), conn));
+            by_address.entry(connection.remote_ip.to_canonical()).or_default().push((connection.usage.total(), conn));
         }
         by_address.values_mut().for_each(|connections| connections.sort_unstable());
         by_address
@@ -130,13 +122,7 @@ impl Connections {
             .collect()
     }
 
-    pub(in crate::edge) fn end_read(
-        &mut self,
-        conn: ConnId,
-        tag: u64,
-        query_bytes: usize,
-        reply_bytes: usize,
-    ) {
+    pub(in crate::edge) fn end_read(&mut self, conn: ConnId, tag: u64, query_bytes: usize, reply_bytes: usize) {
         self.memory.abandoned.set(tag as u32, false);
         if let Some(connection) = find(&mut self.slots, conn) {
             connection.link.read_window.on_response(query_bytes, reply_bytes);

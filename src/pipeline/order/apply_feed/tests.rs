@@ -62,8 +62,7 @@ fn log_read_ahead_is_bounded() {
         while let Some(ApplyIn::Committed(batches)) = apply.try_recv() {
             delivered.extend(batches.iter().map(Batch::index));
         }
-        let prefetched =
-            log[order.apply_feed.applied.0 as usize..order.apply_feed.last_requested.0 as usize].iter();
+        let prefetched = log[order.apply_feed.applied.0 as usize..order.apply_feed.last_requested.0 as usize].iter();
         assert!(prefetched.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20 && fetches.len() <= 8);
         // Complete the reads in reverse order. Apply advances only when no read is in flight.
         match fetches.pop() {

@@ -57,8 +57,7 @@ impl Pacer {
     pub fn log_allowance(&self, log_used: u64) -> u64 {
         let (written_bytes, total_bytes) = (u128::from(self.written_bytes), u128::from(self.total_bytes));
         // A full log has a reserve, and its own rules for using it.
-        let active_budgets =
-            self.budgets(log_used).filter(|(budget, _)| *budget > 0 && written_bytes < total_bytes);
+        let active_budgets = self.budgets(log_used).filter(|(budget, _)| *budget > 0 && written_bytes < total_bytes);
         let remaining = active_budgets.map(|(budget, used)| {
             (budget * (total_bytes + 6 * written_bytes) / (8 * total_bytes)).saturating_sub(used)
         });
@@ -67,9 +66,8 @@ impl Pacer {
 
     /// When the next extent is due, given that `submitted_bytes` have been submitted.
     pub fn next_write_at(&self, submitted_bytes: u64, log_used: u64) -> Nanos {
-        let is_behind = |(budget, used)| {
-            3 * budget * u128::from(submitted_bytes) <= 5 * used * u128::from(self.total_bytes)
-        };
+        let is_behind =
+            |(budget, used)| 3 * budget * u128::from(submitted_bytes) <= 5 * used * u128::from(self.total_bytes);
         let rate = if self.allowance.is_some() { RATE_FREQUENT } else { RATE_RARE };
         if self.budgets(log_used).any(is_behind) {
             Nanos(0)

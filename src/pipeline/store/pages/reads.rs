@@ -51,17 +51,15 @@ impl Scrubber {
     fn next_in_pass(&mut self, now: Nanos, root: &Root) -> Result<Extent, Nanos> {
         let (extents, count) = (&root.extents, root.extents.len() as u64);
         let period = self.period.filter(|_| count > 0).ok_or(Nanos::MAX)?;
-        let next_due_at =
-            now.plus(Nanos(period.0 / count).max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
+        let next_due_at = now.plus(Nanos(period.0 / count).max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
         let first_number = || extents[(checksum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
         let (next_number, due_at) = self.cursor.get_or_insert_with(|| (first_number(), next_due_at));
         *due_at = next_due_at.min(*due_at);
         if *due_at > now {
             return Err(*due_at);
         }
-        let extent = *extents
-            .get(extents.partition_point(|extent| extent.number < *next_number))
-            .unwrap_or(&extents[0]);
+        let extent =
+            *extents.get(extents.partition_point(|extent| extent.number < *next_number)).unwrap_or(&extents[0]);
         (*next_number, *due_at) = (extent.number + 1, next_due_at);
         Ok(extent)
     }
@@ -82,13 +80,7 @@ impl Store {
             return self.outbox.push_back(StoreOut::PagesBytes { request_id, bytes: Vec::new() });
         }
         for (part, range) in ranges.iter().enumerate() {
-            self.ops.read(
-                Op::Pages(Step::Read(request_id, part)),
-                range.file,
-                range.offset,
-                range.aligned_len,
-                disk,
-            );
+            self.ops.read(Op::Pages(Step::Read(request_id, part)), range.file, range.offset, range.aligned_len, disk);
         }
         let (in_flight, parts) = (ranges.len(), ranges.into_iter().map(|range| (range, None)).collect());
         self.pages.reads.insert(request_id, StreamRead { _root: root, parts, in_flight });
@@ -96,15 +88,11 @@ impl Store {
 
     /// Responds once all parts are read. An empty response means that a read failed. The apply stage verifies the checksums.
     pub(super) fn on_part_read(&mut self, request_id: u64, part: usize, block: Option<Block>) {
-        let read =
-            self.pages.reads.get_mut(&request_id).expect("a gather stays until its reads have completed");
+        let read = self.pages.reads.get_mut(&request_id).expect("a gather stays until its reads have completed");
         read.in_flight -= 1;
         read.parts[part].1 = block;
         if read.in_flight == 0 {
-            let parts = read
-                .parts
-                .iter()
-                .map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
+            let parts = read.parts.iter().map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
             let bytes = parts.collect::<Option<Vec<_>>>().unwrap_or_default().concat();
             self.pages.reads.remove(&request_id);
             self.outbox.push_back(StoreOut::PagesBytes { request_id, bytes });
@@ -146,8 +134,7 @@ impl Store {
         pages.scrubber.is_reading = false;
         pages.scrubber.volume.checkpoints.scrubbed_bytes.add(pages.extent_bytes);
         // An extent that the current root no longer lists may have been overwritten during the read, and needs no repair anyway.
-        let is_needed =
-            pages.current_root.as_ref().is_some_and(|root| root.extent(extent.number) == Some(extent));
+        let is_needed = pages.current_root.as_ref().is_some_and(|root| root.extent(extent.number) == Some(extent));
         if is_needed && block.is_none_or(|block| checksum::hash64(&block) != extent.checksum) {
             let (file, offset) = locate(extent.slot, pages.extent_bytes);
             tracing::error!(

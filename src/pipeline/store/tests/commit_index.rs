@@ -11,11 +11,7 @@ fn the_commit_index_survives_a_restart() {
     harness.tx.send(StoreIn::Committed(Index(2)));
     harness.settle();
     let mut harness = Harness::new(harness.disk, &params);
-    assert_eq!(
-        harness.hard_state.commit,
-        Index(2),
-        "a frame of its own tells of it, though no batch came after"
-    );
+    assert_eq!(harness.hard_state.commit, Index(2), "a frame of its own tells of it, though no batch came after");
     // The commit index never exceeds the log on disk.
     harness.tx.send(StoreIn::Committed(Index(9)));
     harness.append(1, 100);

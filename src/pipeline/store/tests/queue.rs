@@ -26,9 +26,8 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
     harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(2), ..harness.hard_state.clone() }));
     harness.turn();
     let superblock_writes = |harness: &Harness| {
-        let is_superblock_write = |request: &&(u64, DiskRequest)| {
-            matches!(request.1, DiskRequest::Write { file: File::Superblock, .. })
-        };
+        let is_superblock_write =
+            |request: &&(u64, DiskRequest)| matches!(request.1, DiskRequest::Write { file: File::Superblock, .. });
         harness.disk.in_flight.iter().filter(is_superblock_write).count()
     };
     assert_eq!(superblock_writes(&harness), 1);

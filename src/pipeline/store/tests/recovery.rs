@@ -35,15 +35,8 @@ fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], 
     };
     let mut unknown_count = 0;
     for batch in acked.iter().filter(|batch| batch.index() >= recovered.log.first_index()) {
-        let slot = recovered
-            .log
-            .slot(batch.index())
-            .unwrap_or_else(|| panic!("{context}: {} denied", batch.index()));
-        assert!(
-            slot.header.is_none_or(|header| header == *batch.header()),
-            "{context}: {} is another",
-            batch.index()
-        );
+        let slot = recovered.log.slot(batch.index()).unwrap_or_else(|| panic!("{context}: {} denied", batch.index()));
+        assert!(slot.header.is_none_or(|header| header == *batch.header()), "{context}: {} is another", batch.index());
         unknown_count += usize::from(!slot.is_present());
     }
     assert!(recovered.log.last_index() <= acked.last().unwrap().index(), "{context}: more than was written");
@@ -54,8 +47,7 @@ fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], 
 /// took ten seconds.
 #[test]
 fn a_log_is_read_once_forwards_or_backwards() {
-    let params =
-        Params { segment_bytes: 2048 * PAGE as u64, header_slots: 900, window_batches: 8, ..Params::tiny() };
+    let params = Params { segment_bytes: 2048 * PAGE as u64, header_slots: 900, window_batches: 8, ..Params::tiny() };
     let mut harness = Harness::new(new_disk(3, &params), &params);
     let mut batches = Vec::new();
     for _ in 0..800 {
@@ -64,11 +56,7 @@ fn a_log_is_read_once_forwards_or_backwards() {
     }
     let header = batches[790].header();
     let base = Base::from_header(header);
-    harness.tx.send(StoreIn::SaveHardState(HardState {
-        base,
-        commit: header.index,
-        ..harness.hard_state.clone()
-    }));
+    harness.tx.send(StoreIn::SaveHardState(HardState { base, commit: header.index, ..harness.hard_state.clone() }));
     harness.settle();
     harness.disk.bytes_read = 0;
     let recovered = examine(&mut harness.disk, &params, ExpectedOwner::default()).expect("it is whole");
@@ -85,12 +73,7 @@ fn a_log_is_read_once_forwards_or_backwards() {
 /// was in use.
 #[test]
 fn startup_reads_only_existing_frames() {
-    let params = Params {
-        segment_bytes: 2600 * PAGE as u64,
-        header_slots: 2050,
-        window_batches: 16,
-        ..Params::tiny()
-    };
+    let params = Params { segment_bytes: 2600 * PAGE as u64, header_slots: 2050, window_batches: 16, ..Params::tiny() };
     let mut harness = Harness::new(new_disk(3, &params), &params);
     for _ in 0..200 {
         harness.append(1, 40_000);
@@ -113,8 +96,7 @@ fn startup_reads_only_existing_frames() {
 /// because the next segment refers to them, and because it reads the newest segment completely.
 #[test]
 fn a_long_gap_between_frames_does_not_end_the_log() {
-    let params =
-        Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
+    let params = Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
     let mut harness = Harness::new(new_disk(3, &params), &params);
     for _ in 0..150 {
         harness.append(1, 300);
@@ -196,8 +178,7 @@ impl World {
         let after = Index(self.rng.between(low.0, self.last().0));
         self.epoch += 1;
         harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after });
-        let is_done =
-            |harness: &Harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { .. }));
+        let is_done = |harness: &Harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { .. }));
         self.run_until(harness, is_done);
         self.truncate_model(after);
         harness.next_index = after.next();
@@ -220,34 +201,25 @@ impl World {
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.hard_state.boot = harness.hard_state.boot;
         harness.tx.send(StoreIn::SaveHardState(self.hard_state.clone()));
-        self.run_until(harness, |harness| {
-            harness.outputs.iter().any(|out| matches!(out, StoreOut::HardStateSaved(_)))
-        });
+        self.run_until(harness, |harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::HardStateSaved(_))));
         harness.tx.send(StoreIn::Recycle { below: index.next() });
     }
 
     fn restart(&mut self, harness: &mut Harness) {
         self.epoch += 1;
         let index = Index(self.last().0 + self.rng.below(10));
-        let base = Base {
-            index,
-            epoch: Epoch(self.epoch),
-            chain: Chain(u128::from(self.rng.next_u64())),
-            ..Base::default()
-        };
+        let base =
+            Base { index, epoch: Epoch(self.epoch), chain: Chain(u128::from(self.rng.next_u64())), ..Base::default() };
         harness.tx.send(StoreIn::ResetLog {
             epoch: base.epoch,
             base,
             config: quorate_base::Membership::with_voters(3),
             config_index: Index(1),
         });
-        self.run_until(harness, |harness| {
-            harness.outputs.iter().any(|out| matches!(out, StoreOut::LogReset { .. }))
-        });
+        self.run_until(harness, |harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::LogReset { .. })));
         self.log.clear();
         (self.start, self.acked) = (base, index);
-        (self.hard_state.base, self.hard_state.commit, self.hard_state.last_epoch) =
-            (base, index, base.epoch);
+        (self.hard_state.base, self.hard_state.commit, self.hard_state.last_epoch) = (base, index, base.epoch);
         (harness.next_index, harness.chain, harness.durable) = (index.next(), base.chain, index);
     }
 
@@ -272,11 +244,7 @@ impl World {
             let slot = log.slot(index).unwrap_or_else(|| panic!("seed {seed}: acknowledged {index} denied"));
             let is_accounted_for = slot.is_present() || Some(index) == corrupted;
             assert!(is_accounted_for, "seed {seed}: acknowledged {index} unknown without damage");
-            assert_eq!(
-                slot.header,
-                Some(*self.batch_at(index).header()),
-                "seed {seed}: {index} is another batch"
-            );
+            assert_eq!(slot.header, Some(*self.batch_at(index).header()), "seed {seed}: {index} is another batch");
         }
         assert!(log.first_index() <= self.hard_state.base.index.next().max(self.start.index.next()));
         for slot in log.slots().filter(|slot| !slot.is_present()) {
@@ -295,11 +263,7 @@ impl World {
         self.truncate_model(last_intact);
         (harness.next_index, harness.chain) = (
             last_intact.next(),
-            if last_intact == self.start.index {
-                self.start.chain
-            } else {
-                self.batch_at(last_intact).chain()
-            },
+            if last_intact == self.start.index { self.start.chain } else { self.batch_at(last_intact).chain() },
         );
         harness.durable = last_intact;
         self.acked = last_intact;
@@ -321,10 +285,7 @@ impl World {
 fn acknowledged_batches_survive_power_loss() {
     let coverage = run_power_loss(0..400);
     let Coverage { truncations, torn_slots, wraps, repairs } = coverage;
-    assert!(
-        truncations > 50 && torn_slots > 50 && wraps > 20 && repairs > 50,
-        "the test tests: {coverage:?}"
-    );
+    assert!(truncations > 50 && torn_slots > 50 && wraps > 20 && repairs > 50, "the test tests: {coverage:?}");
 }
 
 #[derive(Debug, Default)]
@@ -362,8 +323,7 @@ fn run_power_loss(seeds: std::ops::Range<u64>) -> Coverage {
                 StoreOut::HardStateSaved(hard_state) => Some(hard_state.promised),
                 _ => None,
             });
-            let acked_entry =
-                harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
+            let acked_entry = harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
             let mut disk = harness.crash(&mut rng, crash_mode);
             let mut corrupted = None;
             if let Some(location) = acked_entry.filter(|_| rng.chance(0.3)) {
@@ -401,13 +361,8 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
         // A partial rewrite may complete a torn frame, which may contain a higher watermark (seed 100).
         let (watermark, reference_watermark) = (opened.log.watermark(), reference.log.watermark());
         assert!(watermark >= reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
-        let headers =
-            |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
-        assert_eq!(
-            headers(&opened.log),
-            headers(&reference.log),
-            "seed {seed}, stopped at write {crash_at_write}"
-        );
+        let headers = |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
+        assert_eq!(headers(&opened.log), headers(&reference.log), "seed {seed}, stopped at write {crash_at_write}");
         let is_same = opened.log.slots().eq(reference.log.slots());
         assert!(is_same || watermark > reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
     }
@@ -454,20 +409,14 @@ fn bad_directories_are_reported_and_left_unchanged() {
 
     let mut foreign = TestDisk::default();
     foreign.files.insert(File::Superblock, b"something else entirely\n".repeat(2000));
-    assert_eq!(
-        open_error(&foreign, any_identity),
-        OpenError::ForeignFile { file: File::Superblock, offset: 0 }
-    );
+    assert_eq!(open_error(&foreign, any_identity), OpenError::ForeignFile { file: File::Superblock, offset: 0 });
 
     let mut unfinished = new_disk(3, &params);
     unfinished.files.get_mut(&File::Superblock).unwrap().fill(0);
     assert_eq!(open_error(&unfinished, any_identity), OpenError::FormatInterrupted);
     let mut wiped = disk.clone();
     wiped.files.get_mut(&File::Superblock).unwrap().fill(0);
-    assert!(
-        matches!(open_error(&wiped, any_identity), OpenError::SuperblockDamaged { .. }),
-        "its log is in use"
-    );
+    assert!(matches!(open_error(&wiped, any_identity), OpenError::SuperblockDamaged { .. }), "its log is in use");
 
     let other_cluster = quorate_base::ClusterId(99);
     let error = open_error(&disk, ExpectedOwner { cluster: Some(other_cluster), node: None });
@@ -567,11 +516,8 @@ fn planted_bugs_are_found() {
         (Bug::SkipPositionCheck, one_copy_check),
         (Bug::IgnoreWatermark, flip_every_byte_single_node),
     ];
-    let missed: Vec<Bug> = cases
-        .into_iter()
-        .filter(|&(bug, property)| !is_detected(bug, property))
-        .map(|(bug, _)| bug)
-        .collect();
+    let missed: Vec<Bug> =
+        cases.into_iter().filter(|&(bug, property)| !is_detected(bug, property)).map(|(bug, _)| bug).collect();
     std::panic::set_hook(previous_hook);
     assert!(missed.is_empty(), "not found: {missed:?}");
 }

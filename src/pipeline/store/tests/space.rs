@@ -33,11 +33,7 @@ fn log_below_the_base_does_not_trigger_a_snapshot() {
     harness.settle();
     let used_before = harness.store.log().used_bytes();
     let base = Base::from_header(batches[17].header());
-    harness.tx.send(StoreIn::SaveHardState(HardState {
-        commit: base.index,
-        base,
-        ..harness.hard_state.clone()
-    }));
+    harness.tx.send(StoreIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() }));
     harness.settle();
     let reopened = Harness::new(harness.disk, &params);
     assert_eq!(used_before, 5 * params.segment_bytes);
@@ -73,8 +69,7 @@ fn append_during_snapshot(initial_batches: usize) {
             harness.append(1, 100);
         }
         if round < CHUNKS {
-            let (offset, block) =
-                (round * CHUNK_BYTES as u64, quorate_base::Block::from_slice(&[1; CHUNK_BYTES]));
+            let (offset, block) = (round * CHUNK_BYTES as u64, quorate_base::Block::from_slice(&[1; CHUNK_BYTES]));
             harness.tx.send(StoreIn::SnapshotChunk { index, offset, block, total_bytes: LENGTH });
         } else if round == CHUNKS {
             let seal = quorate_base::Block::from_slice(b"seal");
@@ -93,9 +88,7 @@ fn append_during_snapshot(initial_batches: usize) {
         // In each round, the disk completes all log operations and one snapshot operation.
         let durable = harness.durable;
         let is_log_write = |request: &(u64, DiskRequest)| match request.1 {
-            DiskRequest::Write { file, .. } | DiskRequest::Create { file, .. } => {
-                file.snapshot_index().is_none()
-            }
+            DiskRequest::Write { file, .. } | DiskRequest::Create { file, .. } => file.snapshot_index().is_none(),
             _ => false,
         };
         while let Some(position) = harness.disk.in_flight.iter().position(is_log_write) {
@@ -106,8 +99,7 @@ fn append_during_snapshot(initial_batches: usize) {
         }
         stalled_rounds = if harness.durable > durable { 0 } else { stalled_rounds + 1 };
         longest_stall = longest_stall.max(stalled_rounds);
-        let full_report =
-            |out: &StoreOut| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None };
+        let full_report = |out: &StoreOut| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None };
         is_full = harness.outputs.iter().rev().find_map(full_report) == Some(true);
         if seal_result(&harness).is_some() {
             assert!(round > 40, "the snapshot took {round} rounds");

@@ -80,8 +80,7 @@ fn unreadable_records_are_omitted() {
     let mut harness = Harness::new();
     harness.write(&[key_op(Verb::Set, "a/1", "open"), key_op(Verb::Set, "b/1", "hidden")]);
     let caller = create_token(&mut harness, 1, &[rule(Resource::Key, "a", AccessLevel::Read)]);
-    let (_, body) =
-        harness.write_as(FLAG_TXN, caller, &[key_op(Verb::GetTree, "", ""), key_op(Verb::Get, "b/1", "")]);
+    let (_, body) = harness.write_as(FLAG_TXN, caller, &[key_op(Verb::GetTree, "", ""), key_op(Verb::Get, "b/1", "")]);
     assert!(body.contains("open") && !body.contains("hidden"), "{body}");
 }
 
@@ -134,10 +133,7 @@ fn bootstrap_can_be_repeated_only_with_the_reset_index() {
     let reset_index = harness.state().topic_index(Topic::Bootstrap);
     let (flags, error) = harness.write_with_flags(0, &[bootstrap(0, 1)]);
     assert!(flags == REJECTED && error.contains(&format!("(reset index: {reset_index})")), "{error}");
-    assert!(
-        harness.write(&[bootstrap(reset_index, 1)])
-            && harness.state().topic_index(Topic::Bootstrap) > reset_index
-    );
+    assert!(harness.write(&[bootstrap(reset_index, 1)]) && harness.state().topic_index(Topic::Bootstrap) > reset_index);
 }
 
 /// The names of nodes ignore case, but rules do not.

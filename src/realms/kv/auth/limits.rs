@@ -27,12 +27,7 @@ impl AuthOp {
     pub fn adds_data(payload: &[u8]) -> bool {
         matches!(
             AuthOp::decode(payload),
-            Some(
-                AuthOp::UserAdd { .. }
-                    | AuthOp::UserGrant { .. }
-                    | AuthOp::RoleAdd { .. }
-                    | AuthOp::RoleGrant { .. }
-            )
+            Some(AuthOp::UserAdd { .. } | AuthOp::UserGrant { .. } | AuthOp::RoleAdd { .. } | AuthOp::RoleGrant { .. })
         )
     }
 

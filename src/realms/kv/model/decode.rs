@@ -10,21 +10,13 @@ pub type DecodeResult<T> = Result<T, String>;
 
 pub fn to_model_record(record: Record<'_>) -> ModelRecord {
     let Record { mod_revision, create_revision, version, lease, .. } = record;
-    ModelRecord {
-        key: record.key.into(),
-        value: record.value.into(),
-        mod_revision,
-        create_revision,
-        version,
-        lease,
-    }
+    ModelRecord { key: record.key.into(), value: record.value.into(), mod_revision, create_revision, version, lease }
 }
 
 pub fn parse_records(bytes: &[u8]) -> DecodeResult<Vec<Rc<ModelRecord>>> {
     let mut rest = bytes;
-    let records = std::iter::from_fn(|| Record::decode(&mut rest))
-        .map(|record| Rc::new(to_model_record(record)))
-        .collect();
+    let records =
+        std::iter::from_fn(|| Record::decode(&mut rest)).map(|record| Rc::new(to_model_record(record))).collect();
     if rest.is_empty() { Ok(records) } else { Err(format!("{} bytes left behind the records", rest.len())) }
 }
 

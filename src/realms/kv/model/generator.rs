@@ -96,8 +96,7 @@ impl OpGenerator<'_> {
             3 => Target::Lease(number),
             _ => Target::Value(vec![number as u8]),
         };
-        let op =
-            *self.rng.pick(&[CompareOp::Equal, CompareOp::Greater, CompareOp::Less, CompareOp::NotEqual]);
+        let op = *self.rng.pick(&[CompareOp::Equal, CompareOp::Greater, CompareOp::Less, CompareOp::NotEqual]);
         Compare { key, end, op, target }
     }
 

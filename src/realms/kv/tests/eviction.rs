@@ -28,9 +28,7 @@ impl EvictedKv {
     fn resident(count: u64, value_bytes: usize) -> Kv {
         let mut kv = Kv::new();
         let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
-        let put = |n| {
-            Op::Put(Put { key: key(n), value: vec![1; value_bytes], lease: n % 2 * LEASE, ..Put::default() })
-        };
+        let put = |n| Op::Put(Put { key: key(n), value: vec![1; value_bytes], lease: n % 2 * LEASE, ..Put::default() });
         for op in [grant].into_iter().chain((0..count).map(put)) {
             apply_kind(&mut kv, WRITE, &op.encode(), &mut Effects::default());
         }
@@ -57,10 +55,7 @@ impl EvictedKv {
         self.kv.store.tables[KEYS].clear_read_cache();
         let result = run(&mut self.kv);
         let blocking_reads = self.kv.store.tables[KEYS].cached_pages();
-        assert!(
-            blocking_reads <= BLOCKING_READS_MAX,
-            "{blocking_reads} blocking reads in one turn of {label}"
-        );
+        assert!(blocking_reads <= BLOCKING_READS_MAX, "{blocking_reads} blocking reads in one turn of {label}");
         result
     }
 }
@@ -91,11 +86,7 @@ fn random_op(rng: &mut Rng) -> Op {
             let (key, end) = random_bounds(rng);
             let compare = Compare { key, end, op: CompareOp::Greater, target: Target::Version(0) };
             let step = |_| {
-                if rng.chance(0.7) {
-                    Step::Range(random_range(rng))
-                } else {
-                    Step::Delete(random_delete(rng))
-                }
+                if rng.chance(0.7) { Step::Range(random_range(rng)) } else { Step::Delete(random_delete(rng)) }
             };
             let then = (0..3).map(step).collect();
             let compares = rng.chance(0.4).then_some(compare).into_iter().collect();
@@ -112,8 +103,7 @@ fn every_turn_of_a_long_command_prefetches_its_leaves() {
         let (label, payload, mut effects) = (format!("{op:?}"), op.encode(), Effects::default());
         let command = Command { envelope, payload: &payload };
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
-        while node
-            .turn(&label, request_leaves, |kv| kv.apply(&ApplyContext::default(), &command, &mut effects))
+        while node.turn(&label, request_leaves, |kv| kv.apply(&ApplyContext::default(), &command, &mut effects))
             == Progress::Pending
         {}
     }
@@ -141,15 +131,15 @@ fn read_view_scans_in_short_steps_and_retains_no_leaf() {
     let (mut next, mut visited) = (Some(Vec::new()), 0);
     while let Some(from) = next {
         let before = visited;
-        next = view.scan((&from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
-            (visited += 1, true).1
-        });
+        next =
+            view.scan((&from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| (visited += 1, true).1);
         assert!(visited - before < VISITS_PER_TURN as u64 / 10);
     }
     let mut cursor = crate::kv::HistoryCursor::default();
-    while !view.walk(&mut cursor, &mut { VISITS_PER_TURN }, |change| {
-        visited += u64::from(change.is_current_at(u64::MAX))
-    }) {}
+    while !view
+        .walk(&mut cursor, &mut { VISITS_PER_TURN }, |change| visited += u64::from(change.is_current_at(u64::MAX)))
+    {
+    }
     assert_eq!((visited, view.store.tables[KEYS].cached_pages()), (2 * KEYS_COUNT, 0));
 }
 
@@ -218,10 +208,7 @@ fn a_turn_of_a_write_reads_few_large_records() {
     for op in [
         Op::Delete(Delete { key: key(0), end: vec![0], flags: 0 }),
         flat_txn(vec![exists(key(0), vec![0])], vec![read(key(0), vec![0])]),
-        flat_txn(
-            (0..20).map(|n| exists(key(n), vec![])).collect(),
-            (0..20).map(|n| read(key(n), vec![])).collect(),
-        ),
+        flat_txn((0..20).map(|n| exists(key(n), vec![])).collect(), (0..20).map(|n| read(key(n), vec![])).collect()),
         flat_txn(vec![], (0..20).map(keep).collect()),
     ] {
         compare_with_resident(20, 1 << 20, &op, true);

@@ -133,10 +133,7 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
     assert!(turns >= 10, "{turns}");
     assert_eq!((kv.revision(), read_all_pages(&kv, full_range(0)).0.len()), (revision + 1, 200));
     let records = (100..2_500).map(|n| Rc::new(expected_record(n))).collect();
-    assert_eq!(
-        decode_result(&op, &effects.reply).0,
-        OpResult::Deleted { count: 2_400, records, is_complete: true }
-    );
+    assert_eq!(decode_result(&op, &effects.reply).0, OpResult::Deleted { count: 2_400, records, is_complete: true });
     assert_eq!(EventGroup::decode(&mut &effects.changes[..]).map(|group| group.event_count), Some(2_400));
 }
 
@@ -164,12 +161,8 @@ fn a_transaction_may_span_more_than_a_turn() {
     ];
     let txn = Txn { nodes: vec![Node { then, ..Node::default() }] };
     let op = Op::Txn(txn);
-    let OpResult::Txn(true, results) = decode_result(&op, &apply(&mut kv, &op).reply).0 else {
-        panic!("refused")
-    };
-    let OpResult::Range { count: 2_501, records, more: true, .. } = &results[1] else {
-        panic!("{:?}", results[1])
-    };
+    let OpResult::Txn(true, results) = decode_result(&op, &apply(&mut kv, &op).reply).0 else { panic!("refused") };
+    let OpResult::Range { count: 2_501, records, more: true, .. } = &results[1] else { panic!("{:?}", results[1]) };
     assert_eq!((records.len(), &records[0].key[..]), (1, &b"key-new"[..]));
     assert_eq!(results[2], OpResult::Deleted { count: 1_000, records: vec![], is_complete: true });
     assert_eq!(results[3], OpResult::Range { count: 1_501, records: vec![], more: false, is_complete: true });
@@ -198,10 +191,7 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
         assert_eq!((reply.flags, &reply.body[24..]), (reply_flag::PARTIAL, &[0, 0, 0, 0, 1, 0, 0, 0, 0][..]));
     }
     assert!(turns >= 6, "{turns}");
-    assert_eq!(
-        (kv.revision(), kv.store.live_keys, kv.store.tables[store::LEASE_KEYS].len()),
-        (revision + 1, 0, 0)
-    );
+    assert_eq!((kv.revision(), kv.store.live_keys, kv.store.tables[store::LEASE_KEYS].len()), (revision + 1, 0, 0));
     assert_eq!(EventGroup::decode(&mut &effects.changes[..]).map(|group| group.event_count), Some(1_500));
 }
 
@@ -215,9 +205,7 @@ fn history_is_returned_in_slices_without_gaps_or_duplicates() {
         let request = HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision, flags: 0 };
         let bytes = read(&kv, &Query::HistoryQuery(request));
         let reply = Reply::decode(&mut &bytes[..]).unwrap();
-        events.extend(
-            decode_events(&reply.body[16..]).0.into_iter().map(|record| (record.mod_revision, record.key)),
-        );
+        events.extend(decode_events(&reply.body[16..]).0.into_iter().map(|record| (record.mod_revision, record.key)));
         revision = u64::from_le_bytes(reply.body[..8].try_into().unwrap());
         sub_revision = u32::from_le_bytes(reply.body[8..12].try_into().unwrap());
         steps += 1;
@@ -293,10 +281,8 @@ fn repeated_scans_in_a_transaction_are_limited() {
     }
     let read = Step::Range(Range { key: vec![0], end: vec![0], min_mod: u64::MAX, ..Range::default() });
     for step in [read, Step::Delete(Delete { key: vec![0], end: vec![0], flags: 0 })] {
-        let payload =
-            Op::Txn(Txn { nodes: vec![Node { then: vec![step; 128], ..Node::default() }] }).encode();
-        let command =
-            Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
+        let payload = Op::Txn(Txn { nodes: vec![Node { then: vec![step; 128], ..Node::default() }] }).encode();
+        let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
         let ctx = ApplyContext { level: crate::machine::LIMITS_LEVEL, ..ApplyContext::default() };
         let mut effects = Effects::new(true);
         let turns = (0..).take_while(|_| kv.apply(&ctx, &command, &mut effects) == Progress::Pending).count();
@@ -308,8 +294,7 @@ fn repeated_scans_in_a_transaction_are_limited() {
 fn the_values_that_a_transaction_keeps_count_towards_its_size() {
     let mut kv = Kv::new();
     (0..6).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 1 << 20])));
-    let then =
-        (0..6).map(|n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() })).collect();
+    let then = (0..6).map(|n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() })).collect();
     let payload = Op::Txn(Txn { nodes: vec![Node { then, ..Node::default() }] }).encode();
     let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
     let (ctx, mut effects) =
@@ -327,12 +312,11 @@ fn sorted_ranges_share_one_limit_from_feature_level_4() {
     let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
     for (level, expected) in [(3, [true; 3]), (4, [false, false, true])] {
         let mut effects = Effects::new(true);
-        while kv.apply(&ApplyContext { level, ..ApplyContext::default() }, &command, &mut effects)
-            == Progress::Pending
-        {}
+        while kv.apply(&ApplyContext { level, ..ApplyContext::default() }, &command, &mut effects) == Progress::Pending
+        {
+        }
         let mut steps = Reply::decode(&mut &effects.reply[..]).unwrap().body;
-        let is_truncated =
-            [(); 3].map(|()| Reply::decode(&mut steps).unwrap().flags & reply_flag::PARTIAL != 0);
+        let is_truncated = [(); 3].map(|()| Reply::decode(&mut steps).unwrap().flags & reply_flag::PARTIAL != 0);
         assert_eq!(is_truncated, expected, "level {level}");
     }
 }

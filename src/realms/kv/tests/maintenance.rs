@@ -45,10 +45,7 @@ fn a_write_over_the_quota_raises_the_alarm() {
     assert!((130..140).contains(&writes), "{writes} records of 145 bytes");
     assert_eq!(digests(&mut kv), digests(&mut replica));
     let mut kv = reload(&mut replica);
-    assert_eq!(
-        maintain(&mut kv, &MaintenanceOp::ListAlarms { kind: 0 }),
-        (Status::Ok, vec![alarm::NO_SPACE, 77])
-    );
+    assert_eq!(maintain(&mut kv, &MaintenanceOp::ListAlarms { kind: 0 }), (Status::Ok, vec![alarm::NO_SPACE, 77]));
 
     // Operations that add no data still work, and there is no automatic compaction.
     let Op::Put(inner) = put("a", "1") else { unreachable!() };
@@ -67,17 +64,10 @@ fn a_write_over_the_quota_raises_the_alarm() {
     // There is space again, but the alarm stays until an operator clears it.
     assert_eq!(status(&mut kv, &put("a", "1")), Status::NoSpace);
     let no_space = Alarm { kind: alarm::NO_SPACE, member: 77 };
-    assert_eq!(
-        maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space)),
-        (Status::Ok, vec![alarm::NO_SPACE, 77])
-    );
+    assert_eq!(maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space)), (Status::Ok, vec![alarm::NO_SPACE, 77]));
     assert_eq!(maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space)), (Status::Ok, vec![]));
     assert_eq!(status(&mut kv, &put("a", "1")), Status::Ok);
-    assert_eq!(
-        status(&mut kv, &put("a", vec![0; 20_000])),
-        Status::NoSpace,
-        "the size after the write counts"
-    );
+    assert_eq!(status(&mut kv, &put("a", vec![0; 20_000])), Status::NoSpace, "the size after the write counts");
 }
 
 #[test]
@@ -88,10 +78,7 @@ fn the_corruption_alarm_blocks_writes() {
     kv.on_become_leader(Nanos(0));
     let corrupt = Alarm { kind: alarm::CORRUPT, member: 0 };
     assert_eq!(maintain(&mut kv, &MaintenanceOp::RaiseAlarm(corrupt)), (Status::Ok, vec![alarm::CORRUPT, 0]));
-    assert_eq!(
-        maintain(&mut kv, &MaintenanceOp::RaiseAlarm(Alarm { kind: 9, member: 0 })),
-        (Status::Ok, vec![])
-    );
+    assert_eq!(maintain(&mut kv, &MaintenanceOp::RaiseAlarm(Alarm { kind: 9, member: 0 })), (Status::Ok, vec![]));
     for op in [
         put("a", "1"),
         Op::Delete(delete("k")),
@@ -153,8 +140,7 @@ fn leader_compacts_periodically() {
 #[test]
 fn only_one_downgrade_runs_at_a_time() {
     let mut kv = Kv::new();
-    let mut downgrade =
-        |minor, validate_only| maintain(&mut kv, &MaintenanceOp::Downgrade { minor, validate_only }).0;
+    let mut downgrade = |minor, validate_only| maintain(&mut kv, &MaintenanceOp::Downgrade { minor, validate_only }).0;
     assert_eq!([downgrade(6, true), downgrade(6, false)], [Status::Ok; 2]);
     assert_eq!([downgrade(6, true), downgrade(6, false)], [Status::Downgrading; 2]);
     assert_eq!([downgrade(0, false), downgrade(0, false), downgrade(6, true)], [Status::Ok; 3]);

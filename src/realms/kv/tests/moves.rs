@@ -43,10 +43,7 @@ fn changes_after(kv: &Kv, revision: u64) -> Vec<((u64, u32), Vec<u8>)> {
 fn follow_put(after: u64, revision: u64) -> MoveOp {
     let (mut changes, key) = (Vec::new(), revision.to_be_bytes());
     put_change(
-        &KeyChange::new(
-            (revision, 0),
-            Record { create_revision: revision, version: 1, ..Record::from_key(&key) },
-        ),
+        &KeyChange::new((revision, 0), Record { create_revision: revision, version: 1, ..Record::from_key(&key) }),
         &mut changes,
     );
     MoveOp::Follow { after: (after, 0), changes, complete_revision: revision }
@@ -73,19 +70,14 @@ fn split_revision_is_never_partially_visible() {
             apply_all_ok(&mut copy, [MoveOp::Follow { after, changes, complete_revision: next.0 - 1 }]);
             after = (next.0 - 1, next.1);
             copy = if rng.chance(0.2) { reload(&mut copy) } else { copy };
-            let query_at =
-                |revision| Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() });
+            let query_at = |revision| Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() });
             assert_eq!(
                 read(&copy, &query_at(0))[reply::HEADER_BYTES..],
                 read(&source, &query_at(after.0))[reply::HEADER_BYTES..],
                 "seed {seed}"
             );
         }
-        assert_eq!(
-            (changes_after(&copy, 1), &copy.move_state.verification),
-            (all_changes, &None),
-            "seed {seed}"
-        );
+        assert_eq!((changes_after(&copy, 1), &copy.move_state.verification), (all_changes, &None), "seed {seed}");
 
         // A new load clears the old copy completely, and the state can be reloaded after each step.
         apply_all_ok(&mut copy, [MoveOp::Start { cluster_id: 7 }]);
@@ -121,12 +113,8 @@ fn a_realm_with_data_is_not_overwritten() {
 fn permissions_are_checked_before_forwarding_a_write() {
     let mut kv = following_kv();
     let roles = vec![("r".into(), vec![Permission { key: "own".into(), end: Vec::new(), kind: 2 }])];
-    let users = AuthSnapshot {
-        enabled: true,
-        revision: 5,
-        users: vec![("ann".into(), Vec::new(), vec!["r".into()])],
-        roles,
-    };
+    let users =
+        AuthSnapshot { enabled: true, revision: 5, users: vec![("ann".into(), Vec::new(), vec!["r".into()])], roles };
     apply_all_ok(&mut kv, [MoveOp::SetAuth { users, secret: [1; 32] }]);
     let mut write = |key: &str| {
         let (envelope, mut effects) =
@@ -150,10 +138,7 @@ fn history_is_kept_for_rollback_until_it_would_block_writes() {
     apply_all_ok(&mut kv, [MoveOp::Fence, MoveOp::TakeOver { revision: 1 }]);
     kv.budget = 1 << 20;
     let write_and_compact = |kv: &mut Kv| {
-        assert_eq!(
-            Reply::decode(&mut &apply(kv, &put("hot", vec![0; 1000])).reply[..]).unwrap().status,
-            Status::Ok
-        );
+        assert_eq!(Reply::decode(&mut &apply(kv, &put("hot", vec![0; 1000])).reply[..]).unwrap().status, Status::Ok);
         apply(kv, &Op::Compact { revision: kv.revision() });
     };
     (0..700).for_each(|_| write_and_compact(&mut kv));

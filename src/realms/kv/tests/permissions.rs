@@ -14,8 +14,7 @@ fn kv_with_permissions(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, le
         apply(&mut kv, &leased_put(key));
     }
     let user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
-    let roles =
-        vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
+    let roles = vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
     let users = vec![user("root", "root"), user("ann", "writer")];
     kv.auth.replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32]).unwrap();
     kv
@@ -38,9 +37,7 @@ fn numbered_keys(count: usize) -> Vec<Vec<u8>> {
 fn apply_as(kv: &mut Kv, user: u32, kind: u8, payload: &[u8]) -> (Status, u32) {
     let envelope = Envelope { realm: RealmId::Kv as u8, kind, principal: user, ..Envelope::default() };
     let (mut effects, mut turns) = (Effects::new(true), 1);
-    while kv.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects)
-        == Progress::Pending
-    {
+    while kv.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects) == Progress::Pending {
         turns += 1;
     }
     (Reply::decode(&mut &effects.reply[..]).unwrap().status, turns)

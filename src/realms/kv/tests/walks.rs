@@ -18,11 +18,7 @@ pub fn check_walk(kv: &Kv, model: &Model) {
             records.push(to_model_record(change.record));
             for revision in model.compacted..=model.revision {
                 let newest = model.get_at(change.record.key, revision).map(Rc::as_ref);
-                assert_eq!(
-                    change.is_current_at(revision),
-                    newest == records.last(),
-                    "{change:?} at {revision}"
-                );
+                assert_eq!(change.is_current_at(revision), newest == records.last(), "{change:?} at {revision}");
             }
         };
         while !view.walk(&mut cursor, &mut 7, &mut check) {}

@@ -111,8 +111,7 @@ impl<'a> LogReader<'a> {
         if length == 0 {
             return Ok(if rest.iter().all(|&byte| byte == 0) { LogItem::End } else { LogItem::Torn });
         }
-        let Some((body, end_marker)) =
-            usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length))
+        let Some((body, end_marker)) = usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length))
         else {
             return Ok(LogItem::Torn);
         };
@@ -179,11 +178,9 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, in_multi: bool) -> jute::Re
         op::SET_DATA | op::RECONFIG => {
             Txn::SetData { path: path(reader)?, data: reader.bytes()?, version: reader.i32()? }
         }
-        op::SET_ACL => Txn::SetAcl {
-            path: path(reader)?,
-            acl: acl_or_open(reader.acl_vector()?),
-            version: reader.i32()?,
-        },
+        op::SET_ACL => {
+            Txn::SetAcl { path: path(reader)?, acl: acl_or_open(reader.acl_vector()?), version: reader.i32()? }
+        }
         op::CHECK => {
             path(reader)?;
             reader.i32()?;

@@ -136,9 +136,7 @@ impl<'a> Cursor<'a> {
             0 => &[],
             ZXID_TRAILER_BYTES => &[ZXID_TRAILER_BYTES],
             DIGEST_TRAILER_BYTES => &[DIGEST_TRAILER_BYTES],
-            _ if remaining == DIGEST_TRAILER_BYTES + ZXID_TRAILER_BYTES => {
-                &[DIGEST_TRAILER_BYTES, ZXID_TRAILER_BYTES]
-            }
+            _ if remaining == DIGEST_TRAILER_BYTES + ZXID_TRAILER_BYTES => &[DIGEST_TRAILER_BYTES, ZXID_TRAILER_BYTES],
             _ => return self.skip_v1_digest(remaining),
         };
         for &size in trailer_sizes {

@@ -35,10 +35,7 @@ fn replay_is_idempotent() {
     replay(&mut replayed_once);
     let (parent, ephemeral) = (node(&replayed_once, "/a"), node(&replayed_once, "/a/e"));
     assert_eq!((parent.cversion, parent.pzxid, parent.czxid), (3, 9, 2));
-    assert_eq!(
-        (ephemeral.owner, ephemeral.ctime, replayed_once.zxid, replayed_once.applied_txns),
-        (7, 1003, 9, 9)
-    );
+    assert_eq!((ephemeral.owner, ephemeral.ctime, replayed_once.zxid, replayed_once.applied_txns), (7, 1003, 9, 9));
     assert!(!replayed_once.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
     // A fuzzy snapshot that contains all transactions, but is named after zxid 0.
@@ -79,10 +76,7 @@ fn the_owner_field_determines_the_node_kind() {
     assert_eq!(kind(0), NodeKind::Persistent);
     assert_eq!(kind(i64::MIN), NodeKind::Container);
     assert_eq!(kind(0x0100_0000_0000_0005), NodeKind::Ephemeral { session: 0x0100_0000_0000_0005 });
-    assert_eq!(
-        kind((0xff00_0000_0000_0000u64 | 5000) as i64),
-        NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) }
-    );
+    assert_eq!(kind((0xff00_0000_0000_0000u64 | 5000) as i64), NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) });
 }
 
 #[test]

@@ -66,17 +66,11 @@ impl<'a> ListRequest<'a> {
     /// The scans that build the response. Each has a column and a key prefix, which is `None` if the column was not requested.
     fn scans(&self, path: &[u8]) -> Vec<(Column, Option<Vec<u8>>)> {
         if self.op == op::LIST_RECURSIVE {
-            return paths::descendant_prefixes(path)
-                .into_iter()
-                .map(|prefix| (Column::Paths, Some(prefix)))
-                .collect();
+            return paths::descendant_prefixes(path).into_iter().map(|prefix| (Column::Paths, Some(prefix))).collect();
         }
-        let columns =
-            [(Column::Names, true), (Column::Stats, self.with_stats), (Column::Data, self.with_data)];
+        let columns = [(Column::Names, true), (Column::Stats, self.with_stats), (Column::Data, self.with_data)];
         let columns = columns.into_iter().take(if self.op == op::LIST_WITH_DATA { 3 } else { 1 });
-        columns
-            .map(|(column, is_requested)| (column, is_requested.then(|| paths::children_prefix(path))))
-            .collect()
+        columns.map(|(column, is_requested)| (column, is_requested.then(|| paths::children_prefix(path)))).collect()
     }
 
     /// Whether each child's ACL must be checked. The parent's ACL covers only the names of the children.

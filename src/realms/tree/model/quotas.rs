@@ -23,9 +23,7 @@ impl Model {
         let Ok(limits) = self.node(&quota::node_path(root, quota::LIMITS_NODE)) else { return Ok(()) };
         let (limits, used) = (QuotaStats::parse(limits.data()), self.usage(root));
         let exceeds = |delta: i64, used: i64, limit: i64| delta != 0 && limit >= 0 && used + delta > limit;
-        match exceeds(count, used.0, limits.count_hard_limit)
-            || exceeds(bytes, used.1, limits.byte_hard_limit)
-        {
+        match exceeds(count, used.0, limits.count_hard_limit) || exceeds(bytes, used.1, limits.byte_hard_limit) {
             true => Err(code::QUOTA_EXCEEDED),
             false => Ok(()),
         }

@@ -13,10 +13,8 @@ impl Model {
             Some((path.clone(), vec![versions.iter().rfind(|(write_zxid, _)| *write_zxid <= zxid)?.clone()]))
         });
         let mut copy = Model { zxid, nodes: nodes.collect(), settings: self.settings, ..Model::default() };
-        copy.sessions.insert(
-            1,
-            Session { timeout_ms: 0, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false },
-        );
+        copy.sessions
+            .insert(1, Session { timeout_ms: 0, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false });
         let envelope = Envelope { kind, session: 1, ..Envelope::default() };
         copy.apply(&ApplyContext::default(), &Command { envelope, payload });
         let is_unchanged = copy.nodes.values().flatten().all(|(write_zxid, _)| *write_zxid <= zxid);

@@ -44,9 +44,7 @@ fn restoring_watches_keeps_few_large_znodes() {
     record.put_i64(10);
     for _ in 0..3 {
         record.put_i32(23);
-        paths()
-            .chain(["", "x", "/none"].map(String::from))
-            .for_each(|path| record.put_bytes(path.as_bytes()));
+        paths().chain(["", "x", "/none"].map(String::from)).for_each(|path| record.put_bytes(path.as_bytes()));
     }
     compare_with_resident(|world| world.query(op::SET_WATCHES, &record));
 }

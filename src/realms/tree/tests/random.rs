@@ -131,12 +131,7 @@ impl World {
     fn tree_children(&self, path: &str) -> Vec<String> {
         let mut names = Vec::new();
         let collect = |name: &[u8]| names.push(String::from_utf8_lossy(name).into_owned());
-        assert!(self.tree.store.children(
-            path.as_bytes(),
-            &mut QueryCursor::default(),
-            &mut { usize::MAX },
-            collect
-        ));
+        assert!(self.tree.store.children(path.as_bytes(), &mut QueryCursor::default(), &mut { usize::MAX }, collect));
         names
     }
 }

@@ -26,8 +26,7 @@ fn first_error(world: &mut World, parts: &[(i32, Vec<u8>)]) -> i32 {
 }
 
 fn create_and_delete(path: &str, times: usize) -> Vec<(i32, Vec<u8>)> {
-    let pair =
-        [(op::CREATE, create_record(path, b"", acl::OPEN, 0)), (op::DELETE, versioned_record(path, -1))];
+    let pair = [(op::CREATE, create_record(path, b"", acl::OPEN, 0)), (op::DELETE, versioned_record(path, -1))];
     pair.into_iter().cycle().take(2 * times).collect()
 }
 
@@ -48,10 +47,7 @@ fn a_multi_does_not_remove_a_large_subtree_that_it_may_have_to_restore() {
 #[test]
 fn a_multi_does_not_rewrite_a_large_parent_without_limit() {
     assert_eq!(first_error(&mut world_with_tree(1000, 0), &create_and_delete("/t/a", 5000)), code::NO_NODE);
-    assert_eq!(
-        first_error(&mut world_with_tree(1 << 20, 0), &create_and_delete("/t/a", 50)),
-        code::BAD_ARGUMENTS
-    );
+    assert_eq!(first_error(&mut world_with_tree(1 << 20, 0), &create_and_delete("/t/a", 50)), code::BAD_ARGUMENTS);
 }
 
 #[test]

@@ -33,23 +33,12 @@ pub fn origin(node: u8) -> Origin {
 impl World {
     /// A fresh tree with one session.
     pub fn new() -> World {
-        let ctx = ApplyContext {
-            index: Index(1),
-            wall_ms: 1_700_000_000_000,
-            ticks: Nanos(0),
-            ..ApplyContext::default()
-        };
+        let ctx =
+            ApplyContext { index: Index(1), wall_ms: 1_700_000_000_000, ticks: Nanos(0), ..ApplyContext::default() };
         let mut ids = AuthIdSet::default();
         assert!(ids.add(Scheme::Ip, b"127.0.0.1"));
-        let mut world = World {
-            tree: Tree::new(),
-            ctx,
-            session: 0,
-            origin: origin(1),
-            ids,
-            events: Vec::new(),
-            disk: None,
-        };
+        let mut world =
+            World { tree: Tree::new(), ctx, session: 0, origin: origin(1), ids, events: Vec::new(), disk: None };
         world.session = world.open_session();
         world
     }
@@ -102,8 +91,7 @@ impl World {
         }
         let Some(header) = effects.reply.get(..12) else { return (0, Vec::new()) };
         let err = i32::from_be_bytes(header[8..].try_into().unwrap());
-        let reply =
-            if err == code::NO_AUTH { acl::split_denied_path(&effects.reply).0 } else { &effects.reply };
+        let reply = if err == code::NO_AUTH { acl::split_denied_path(&effects.reply).0 } else { &effects.reply };
         assert!(err == 0 || reply.len() == 12, "an error has no body");
         (err, reply[12..].to_vec())
     }
@@ -115,13 +103,9 @@ impl World {
             self.query(internal_op::PRECHECK, &precheck::encode_record(self.ctx.level, opcode, record));
         let (err, body) = self.apply_command(opcode as u8, &payload);
         if predicted.is_empty() {
-            assert!(
-                err != code::NO_AUTH || opcode == op::REMOVE_RECURSIVE,
-                "a denied write passes its precheck"
-            );
+            assert!(err != code::NO_AUTH || opcode == op::REMOVE_RECURSIVE, "a denied write passes its precheck");
         } else if ![code::SESSION_EXPIRED, code::SESSION_MOVED, code::MARSHALLING_ERROR].contains(&err) {
-            let predicted =
-                if err == code::NO_AUTH { acl::split_denied_path(&predicted).0 } else { &predicted };
+            let predicted = if err == code::NO_AUTH { acl::split_denied_path(&predicted).0 } else { &predicted };
             assert_eq!(predicted[8..], [&err.to_be_bytes(), &body[..]].concat());
         }
         (err, body)

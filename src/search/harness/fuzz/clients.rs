@@ -74,12 +74,7 @@ struct Clients {
 }
 
 /// Panics if the node panics, halts, exceeds its memory, never becomes idle, or cannot commit a write afterwards.
-pub fn run<'a>(
-    target: Target,
-    options: Options,
-    records: impl Iterator<Item = Record<'a>>,
-    on_ready: fn(),
-) -> Node {
+pub fn run<'a>(target: Target, options: Options, records: impl Iterator<Item = Record<'a>>, on_ready: fn()) -> Node {
     let mut clients = Clients {
         target,
         server: Server::new(target, options),
@@ -132,8 +127,7 @@ impl Clients {
         self.sequence += 1;
         let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
         let (protocol, sequence) = (self.target.protocol(connection), self.sequence);
-        let slot =
-            self.connect(connection, action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk));
+        let slot = self.connect(connection, action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk));
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),
             (STALL, _) => return self.play(Event::Stall { slot }),
@@ -168,19 +162,13 @@ impl Clients {
             }
             (WRAPPED | OTHER, Protocol::Etcd) => {
                 let (headers, content) = split_once(body, b"\n\n").unwrap_or((b"", body));
-                (if action == WRAPPED { frames::grpc_frames } else { frames::http2_frames })(
-                    sequence, headers, content,
-                )
+                (if action == WRAPPED { frames::grpc_frames } else { frames::http2_frames })(sequence, headers, content)
             }
             (WRAPPED, Protocol::Gateway) => frames::websocket_frame(argument, rest),
             (WRAPPED, Protocol::Consul) => frames::restore_request(body),
             (WRAPPED, Protocol::Zk) => {
                 let timeout_ms = (u32::from(argument) * 100).to_be_bytes();
-                frames::frame(
-                    protocol,
-                    sequence,
-                    &[&[0; 12][..], &timeout_ms, self.issued_id(argument)].concat(),
-                )
+                frames::frame(protocol, sequence, &[&[0; 12][..], &timeout_ms, self.issued_id(argument)].concat())
             }
             (SPLIT, _) => {
                 let mut bytes = frames::frame(protocol, sequence, rest);

@@ -5,9 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use quorate_base::ports::{CloseReason, Listener, NetEvent};
-use quorate_base::{
-    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
-};
+use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
 use quorate_journal::{ExpectedOwner, Params};
 use quorate_pipeline::channel::{Rx, channel};
 use quorate_pipeline::edge::EdgeChannels;
@@ -60,13 +58,10 @@ pub struct Process {
 
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
-        let opened = quorate_journal::open(&mut ports, &params(), ExpectedOwner::default(), 0)
-            .expect("an intact disk");
+        let opened = quorate_journal::open(&mut ports, &params(), ExpectedOwner::default(), 0).expect("an intact disk");
         // A member that misses a snapshot has to fetch the state.
-        let order =
-            OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&params()) };
-        let tuning =
-            Tuning { order, seed: index as u64, digest_interval: 4, cache_bytes: 1024, ..Tuning::default() };
+        let order = OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&params()) };
+        let tuning = Tuning { order, seed: index as u64, digest_interval: 4, cache_bytes: 1024, ..Tuning::default() };
         let (mut core, mut channels, admin) =
             CoreStages::new(ports.now, opened, &mut ports, &tuning, 1).expect("an intact log");
         let (requests, page_requests) = channel(1);
@@ -92,17 +87,11 @@ impl Process {
         let (origin, first, mut commands) =
             (Origin::new(self.replica().node_id(), 0, self.replica().boot()), self.sequence, Vec::new());
         Envelope { origin, sequence: first, ..envelope }.write(payload, &mut commands);
-        self.channels.to_order.send(EdgeIn::Proposals(Proposals {
-            origin,
-            first_sequence: first,
-            count: 1,
-            commands,
-        }));
+        self.channels.to_order.send(EdgeIn::Proposals(Proposals { origin, first_sequence: first, count: 1, commands }));
     }
 
     pub fn write(&mut self, register: u32) {
-        let envelope =
-            Envelope { realm: RealmId::Register as u8, kind: register::WRITE, ..Envelope::default() };
+        let envelope = Envelope { realm: RealmId::Register as u8, kind: register::WRITE, ..Envelope::default() };
         self.submit(envelope, &register::encode_write(register, 1));
     }
 
@@ -157,15 +146,8 @@ impl Cluster {
         let start = |index| {
             let mut ports = MemoryPorts::default();
             (ports.now, ports.closed) = (now, Some(Vec::new()));
-            quorate_journal::format(
-                &mut ports,
-                CLUSTER,
-                member_id(index),
-                members.clone(),
-                BootCount(0),
-                &params(),
-            )
-            .expect("an empty disk");
+            quorate_journal::format(&mut ports, CLUSTER, member_id(index), members.clone(), BootCount(0), &params())
+                .expect("an empty disk");
             Process::start(index, ports)
         };
         Cluster { processes: (0..size).map(start).collect(), now, ..Cluster::default() }
@@ -193,22 +175,15 @@ impl Cluster {
 
     /// The open connections with such ends.
     pub fn open_slots(&self, predicate: impl Fn([Option<usize>; 2]) -> bool) -> Vec<u32> {
-        let open = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| !connection.is_closed && predicate(connection.ends));
+        let open =
+            self.connections.iter().filter(|(_, connection)| !connection.is_closed && predicate(connection.ends));
         open.map(|(slot, _)| *slot).collect()
     }
 
     pub fn connect(&mut self, ends: [Option<usize>; 2]) -> u32 {
         let (slot, from) = (self.connections.len() as u32, address(ends[CALLER].unwrap_or(9)));
         self.connections.insert(slot, Connection { ends, ..Connection::default() });
-        self.notify(slot, CALLEE, |conn| NetEvent::Accepted {
-            conn,
-            listener: Listener::PEERS,
-            from,
-            identity: None,
-        });
+        self.notify(slot, CALLEE, |conn| NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None });
         slot
     }
 
@@ -289,11 +264,7 @@ impl Cluster {
         self.processes
             .iter()
             .map(|process| {
-                format!(
-                    "\nhalted: {:?}; {}",
-                    process.core.order.halt_reason(),
-                    process.core.describe_progress()
-                )
+                format!("\nhalted: {:?}; {}", process.core.order.halt_reason(), process.core.describe_progress())
             })
             .collect()
     }

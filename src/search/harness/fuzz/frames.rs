@@ -25,9 +25,7 @@ const CONTENT_LENGTH: &[u8] = b"\r\nContent-Length: ";
 /// Frames the body of record number `index` as a request.
 pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
     match protocol {
-        Protocol::Native => {
-            [&((body.len() + 4).saturating_sub(HEADER_BYTES) as u32).to_le_bytes(), body].concat()
-        }
+        Protocol::Native => [&((body.len() + 4).saturating_sub(HEADER_BYTES) as u32).to_le_bytes(), body].concat(),
         Protocol::Zk => [&(body.len() as u32).to_be_bytes(), body].concat(),
         Protocol::Dns => [&(body.len() as u16).to_be_bytes(), body].concat(),
         Protocol::Etcd | Protocol::Http2 => grpc_frames(index, b"", body),
@@ -98,8 +96,7 @@ pub fn websocket_frame(opcode: u8, content: &[u8]) -> Vec<u8> {
 /// A request that restores a Consul snapshot with these records.
 pub fn restore_request(records: &[u8]) -> Vec<u8> {
     let files = [("meta.json", &b"{}"[..]), ("state.bin", records)];
-    let checksums =
-        files.map(|(name, bytes)| format!("{}  {name}\n", hex::encode(digest(&SHA256, bytes)))).concat();
+    let checksums = files.map(|(name, bytes)| format!("{}  {name}\n", hex::encode(digest(&SHA256, bytes)))).concat();
     let mut archive = Vec::new();
     for (name, bytes) in files.into_iter().chain([("SHA256SUMS", checksums.as_bytes())]) {
         tar::put_header(&mut archive, name, bytes.len() as u64);

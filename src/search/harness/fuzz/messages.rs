@@ -67,8 +67,7 @@ pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
         chain: batch.chain(),
     });
     builder.push(&commands[..commands.len() / 16 * 16], Command::decode_all(commands).count() as u32);
-    let batch =
-        builder.seal(CLUSTER, epoch, index, prev.chain, (mode & 7).into(), 0, Nanos::from_millis(100_000));
+    let batch = builder.seal(CLUSTER, epoch, index, prev.chain, (mode & 7).into(), 0, Nanos::from_millis(100_000));
     match mode & 16 {
         0 => Msg::Append(Append {
             epoch,
@@ -86,8 +85,7 @@ pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
 pub fn random_command(rng: &mut Rng) -> Vec<u8> {
     let target = *rng.pick(&[Target::Native, Target::Zk, Target::Etcd, Target::Consul]);
     let records = [(); 4].map(|()| clients::random_record(target, rng));
-    let node =
-        clients::run(target, Options(0), records.iter().filter_map(|bytes| Record::decode(bytes)), || ());
+    let node = clients::run(target, Options(0), records.iter().filter_map(|bytes| Record::decode(bytes)), || ());
     let (replica, mut out) = (node.core.order.replica(), Vec::new());
     let batch = replica.batch(Index(replica.last_index().0 - rng.between(1, 2)));
     if let Some(command) = batch.and_then(|batch| Command::decode_all(batch.body()).last()) {
@@ -100,9 +98,8 @@ pub fn random_command(rng: &mut Rng) -> Vec<u8> {
 pub fn random_body(rng: &mut Rng) -> Vec<u8> {
     let number = |rng: &mut Rng| *rng.pick(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 5, 9, 1000, u64::MAX]);
     let (epoch, index, node) = (Epoch(number(rng)), Index(number(rng)), NodeId(rng.below(5) as u8));
-    let config = Membership::new(
-        (0..4).filter(|member_index| *member_index == 2 || rng.chance(0.6)).map(member).collect(),
-    );
+    let config =
+        Membership::new((0..4).filter(|member_index| *member_index == 2 || rng.chance(0.6)).map(member).collect());
     let message = match rng.below(16) {
         0 | 1 => Msg::Membership { epoch, index, config },
         2 => {
@@ -129,13 +126,7 @@ pub fn random_body(rng: &mut Rng) -> Vec<u8> {
         }
         4 => {
             let origin = Origin::new(node, 1, BootCount(1));
-            Msg::Forward {
-                epoch,
-                origin,
-                first_sequence: 1,
-                count: 1,
-                commands: Arc::new(random_command(rng)),
-            }
+            Msg::Forward { epoch, origin, first_sequence: 1, count: 1, commands: Arc::new(random_command(rng)) }
         }
         _ => {
             // The other messages consist of a kind and some numbers.

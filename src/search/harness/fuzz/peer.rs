@@ -74,11 +74,7 @@ pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_r
         let mut execution = Execution::new(options);
         on_ready();
         for record in records {
-            if options.has(AS_MEMBER) {
-                execution.act_as_member(record)
-            } else {
-                execution.act_as_outsider(record)
-            }
+            if options.has(AS_MEMBER) { execution.act_as_member(record) } else { execution.act_as_outsider(record) }
         }
         if !execution.is_faulty {
             execution.check_agreement();
@@ -115,9 +111,7 @@ impl Execution {
                 process.replica().leader().is_some_and(|id| id != member_id(2).id)
             });
             for process in &mut cluster.processes {
-                process.send_admin_request(AdminRequest::ChangeMembers(vec![Step::Remove {
-                    id: member_id(2).id,
-                }]));
+                process.send_admin_request(AdminRequest::ChangeMembers(vec![Step::Remove { id: member_id(2).id }]));
             }
             cluster.run_until("remove a member", |process| process.replica().config().members().len() == 2);
         }
@@ -154,8 +148,7 @@ impl Execution {
         let (size, (argument, rest)) = (self.cluster.processes.len(), record.argument());
         let from = record.connection % size;
         let ends = [Some(from), Some((from + 1) % size)];
-        let (link, process) =
-            (self.cluster.open_slots(|other| other == ends).pop(), &mut self.cluster.processes[from]);
+        let (link, process) = (self.cluster.open_slots(|other| other == ends).pop(), &mut self.cluster.processes[from]);
         match record.action {
             WAIT => self.wait(argument),
             WRITE => process.write(argument.into()),
@@ -176,8 +169,7 @@ impl Execution {
             }
             TAMPER => {
                 let mask = rest.to_vec();
-                self.cluster.tamper =
-                    Some(Box::new(move |bytes| corrupt_part(bytes, argument.into(), &mask)));
+                self.cluster.tamper = Some(Box::new(move |bytes| corrupt_part(bytes, argument.into(), &mask)));
                 self.is_faulty = true;
             }
             _ => {
@@ -229,11 +221,9 @@ impl Execution {
                 }
                 let bytes = match action {
                     RAW => body.into(),
-                    COMMAND => encode(&messages::next_batch(
-                        self.cluster.processes[connection % 2].replica(),
-                        argument,
-                        rest,
-                    )),
+                    COMMAND => {
+                        encode(&messages::next_batch(self.cluster.processes[connection % 2].replica(), argument, rest))
+                    }
                     _ => framed(body),
                 };
                 self.send(connection, &bytes);
@@ -262,8 +252,7 @@ impl Execution {
     }
 
     fn handshake(&mut self, connection: usize, hello: Hello, has_key: bool) {
-        let (mut proofs, mut bytes) =
-            (Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
+        let (mut proofs, mut bytes) = (Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
         proofs.secrets = Some(SECRETS.clone());
         let hello = proofs.sign_hello(hello);
         hello.encode(&mut bytes);
@@ -274,20 +263,14 @@ impl Execution {
     }
 
     fn send_query(&mut self, connection: usize, page: &[u8]) {
-        let query = if page.is_empty() {
-            PeerQuery::Members
-        } else {
-            PeerQuery::Page(String::from_utf8_lossy(page).into())
-        };
+        let query =
+            if page.is_empty() { PeerQuery::Members } else { PeerQuery::Page(String::from_utf8_lossy(page).into()) };
         self.connect(connection);
-        if let Some(nonce) = self
-            .send(connection, &query.encode())
-            .strip_prefix(CHALLENGE_PREFIX)
-            .and_then(<[u8]>::first_chunk)
+        if let Some(nonce) =
+            self.send(connection, &query.encode()).strip_prefix(CHALLENGE_PREFIX).and_then(<[u8]>::first_chunk)
         {
             let secrets = (connection < CONNECTIONS / 2).then_some(&*SECRETS);
-            let proof =
-                query.challenge_response(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
+            let proof = query.challenge_response(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
             self.send(connection, &proof);
         }
     }
@@ -301,8 +284,7 @@ impl Execution {
             {
                 self.accepted.insert(slot, received.len() + RESPONSE_BYTES);
                 let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
-                let challenge =
-                    self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
+                let challenge = self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
                 self.cluster.deliver(slot, CALLER, &challenge);
             }
         }

@@ -73,20 +73,15 @@ impl Server {
                 }
                 _ => {
                     let limit = if options.has(STRICT) { 2 } else { 0 };
-                    doors.native = Some(
-                        native::Native::new(Arc::default(), limit).limit_sessions(Arc::default(), limit),
-                    );
+                    doors.native =
+                        Some(native::Native::new(Arc::default(), limit).limit_sessions(Arc::default(), limit));
                     doors.etcd = Some(etcd_door(options, core, passwords));
                 }
             }
-            let account = Arc::new(MemoryAccount::new(
-                if options.has(LOW_MEMORY) { 1 << 20 } else { MEMORY_BYTES / 4 },
-                1,
-            ));
-            let (mut bounds, mut limits) = (
-                account.edge_limits(),
-                ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() },
-            );
+            let account =
+                Arc::new(MemoryAccount::new(if options.has(LOW_MEMORY) { 1 << 20 } else { MEMORY_BYTES / 4 }, 1));
+            let (mut bounds, mut limits) =
+                (account.edge_limits(), ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() });
             if options.has(SMALL_LIMITS) {
                 (bounds.writes, bounds.reads, bounds.keep_alives) = (8, 8, 2);
                 (limits.output_high_water_bytes, limits.stall_timeout) = (1024, Nanos::from_millis(5000));
@@ -108,8 +103,7 @@ impl Server {
             node.commit(RealmId::Kv, &auth_ops.map(|op| (ops::AUTH, op.encode())));
         }
         if options.has(LEARNER) {
-            let change =
-                MemberChange::Add { node: NodeId(2), address: "192.0.2.2:7400".into(), is_voter: false };
+            let change = MemberChange::Add { node: NodeId(2), address: "192.0.2.2:7400".into(), is_voter: false };
             node.channels.to_order.send(EdgeIn::MemberChange { tag: 0, change });
             node.play_all([]);
         }
@@ -143,9 +137,7 @@ impl Server {
                     (probe.on_done)(status, output);
                     break;
                 }
-                (_, 3) => {
-                    probe::Event::Failed { reason: "refused".into(), is_reachable: response.is_empty() }
-                }
+                (_, 3) => probe::Event::Failed { reason: "refused".into(), is_reachable: response.is_empty() },
                 (Step::Connect(_), _) => probe::Event::Connected,
                 (Step::Exec(_), code) => probe::Event::Exited(Some(code.into()), response),
                 (_, 2) => parts.next().map_or(probe::Event::TimedOut, probe::Event::Received),
@@ -177,8 +169,7 @@ fn zk_config(options: Options) -> zk::Config {
     }
     if options.has(STRICT) {
         config.settings = Some(Settings { ttl_nodes: false, enforce_quota: true });
-        (config.allowed_words, config.per_address_max, config.reconfig, config.keeper) =
-            (Vec::new(), 2, false, false);
+        (config.allowed_words, config.per_address_max, config.reconfig, config.keeper) = (Vec::new(), 2, false, false);
     }
     config
 }
@@ -193,12 +184,9 @@ fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordW
     let mut config =
         etcd::Config { has_v2: true, progress_interval: Nanos::from_millis(5000), ..etcd::Config::default() };
     if options.has(ALTERNATIVE) {
-        let tokens = etcd::TokenOptions::parse("jwt,sign-method=HS256,priv-key=key")
-            .ok()
-            .flatten()
-            .expect("valid options");
-        config.jwt =
-            Some(etcd::Jwt::new(&tokens, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
+        let tokens =
+            etcd::TokenOptions::parse("jwt,sign-method=HS256,priv-key=key").ok().flatten().expect("valid options");
+        config.jwt = Some(etcd::Jwt::new(&tokens, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
         (config.jwt_options, config.client_urls) = (Some(tokens), Some("http://127.0.0.1:2379".into()));
     }
     if options.has(STRICT) {
@@ -260,8 +248,7 @@ fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
     };
     config.secrets.admin.set(TOKEN);
     if options.has(AUTH_ENABLED) {
-        config.acl_mode =
-            if options.has(ALTERNATIVE) { "allow" } else { "deny" }.parse().expect("a valid policy");
+        config.acl_mode = if options.has(ALTERNATIVE) { "allow" } else { "deny" }.parse().expect("a valid policy");
         config.secrets.management = TOKEN.into();
     }
     consul::Consul::new(0, config.into())

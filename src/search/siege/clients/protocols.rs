@@ -135,8 +135,7 @@ impl Connection {
 
     fn consul(&mut self, method: &str, target: &str, body: &str) -> Result<Vec<u8>, Failure> {
         let token = format!("X-Consul-Token: {}\r\n", self.secret);
-        let request =
-            quorate_calls::responses::format_request(method, &format!("/v1/kv/{target}"), &token, body);
+        let request = quorate_calls::responses::format_request(method, &format!("/v1/kv/{target}"), &token, body);
         self.socket.write_all(request.as_bytes())?;
         let mut input = Vec::new();
         loop {
@@ -151,12 +150,7 @@ impl Connection {
     }
 
     /// Sends a request whose record starts with a path. Returns `None` if the znode does not exist.
-    fn zk(
-        &mut self,
-        op: i32,
-        key: &str,
-        write_rest: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<Option<Vec<u8>>, Failure> {
+    fn zk(&mut self, op: i32, key: &str, write_rest: impl FnOnce(&mut Vec<u8>)) -> Result<Option<Vec<u8>>, Failure> {
         let frame = self.zk_frame(|out| {
             out.put_i32(1); // Only one request is pending, so the xid can repeat.
             out.put_i32(op);

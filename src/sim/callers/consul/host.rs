@@ -90,10 +90,7 @@ impl ServiceHost {
                 }
             });
             let service = Service { ttl: Nanos(0), next_refresh: Nanos::MAX, ..service };
-            return (
-                PendingRequest::Register(service),
-                encode_request("PUT", "catalog/register", &body.to_string()),
-            );
+            return (PendingRequest::Register(service), encode_request("PUT", "catalog/register", &body.to_string()));
         }
         shared.consul.catalog_oracle.checks.insert(ttl_check_id(id), TtlState::new(*ttl, now));
         let body = json!({
@@ -103,10 +100,7 @@ impl ServiceHost {
                 { "CheckID": tcp_check, "TCP": format!("localhost:{port}"), "Interval": "1s", "Status": "passing" }
             ]
         });
-        (
-            PendingRequest::Register(service),
-            encode_request("PUT", "agent/service/register", &body.to_string()),
-        )
+        (PendingRequest::Register(service), encode_request("PUT", "agent/service/register", &body.to_string()))
     }
 
     /// Refreshes a TTL check, if one is due.
@@ -186,9 +180,7 @@ impl ProtocolClient for ServiceHost {
         }
         let (pending, bytes) = match self.refresh(now, shared) {
             Some(refresh) => refresh,
-            None if self.services.len() < SERVICES_MAX && self.conn.rng.chance(0.03) => {
-                self.register(now, shared)
-            }
+            None if self.services.len() < SERVICES_MAX && self.conn.rng.chance(0.03) => self.register(now, shared),
             None if self.services.len() + self.unconfirmed.len() > 1 && self.conn.rng.chance(0.003) => {
                 self.deregister()
             }
@@ -224,10 +216,7 @@ impl ProtocolClient for ServiceHost {
                 }
                 (_, status) => {
                     let text = response.text();
-                    return Err(format!(
-                        "12: host {} is answered with status {status}: {text}",
-                        self.conn.client_id
-                    ));
+                    return Err(format!("12: host {} is answered with status {status}: {text}", self.conn.client_id));
                 }
             }
         }

@@ -195,11 +195,9 @@ impl CatalogOracle {
     fn check_locks(&self, state: &State) -> Verdict {
         let locks = state.entries(b"", b"").filter_map(|(key, entry)| Some((key, entry.session?)));
         match locks.into_iter().find(|(_, holder)| state.session(holder).is_none()) {
-            Some((key, holder)) => Err(format!(
-                "23: {} is held by session {}, which is over",
-                key.escape_ascii(),
-                format_uuid(&holder)
-            )),
+            Some((key, holder)) => {
+                Err(format!("23: {} is held by session {}, which is over", key.escape_ascii(), format_uuid(&holder)))
+            }
             None => Ok(()),
         }
     }
@@ -245,10 +243,8 @@ impl CatalogOracle {
     fn check_overdue(&self, not_before: Nanos, now: Nanos) -> Verdict {
         let check_deadline = |name: &str, id: &str, ttl_state: Option<&TtlState>, ttl: Nanos| {
             // A session has no `TtlState` if the response to its creation was lost.
-            let renewed_at = ttl_state
-                .map(|ttl_state| ttl_state.renewed_at)
-                .or(self.first_seen.get(id).copied())
-                .unwrap_or(now);
+            let renewed_at =
+                ttl_state.map(|ttl_state| ttl_state.renewed_at).or(self.first_seen.get(id).copied()).unwrap_or(now);
             match now > renewed_at.max(not_before).plus(ttl).plus(DELAY_MAX) {
                 true => Err(format!(
                     "24: {name} {id} of {} ms lives {} ms after its last renewal",
@@ -263,9 +259,9 @@ impl CatalogOracle {
             check_deadline("session", &id, self.sessions.get(&id), Nanos(session.ttl))?;
         }
         let live_checks = self.live_ttl_checks();
-        live_checks.into_iter().try_for_each(|check| {
-            check_deadline("check", check.id, self.checks.get(check.id), Nanos(check.ttl))
-        })
+        live_checks
+            .into_iter()
+            .try_for_each(|check| check_deadline("check", check.id, self.checks.get(check.id), Nanos(check.ttl)))
     }
 
     /// The TTL checks that will become critical unless they are refreshed.
@@ -327,9 +323,7 @@ impl CatalogOracle {
             }
             let toggled_at = self.toggled_at.get(&port).copied().unwrap_or(Nanos(0)).max(since);
             let is_closed = self.closed_ports.contains(&port);
-            if (check.status == CRITICAL) != is_closed
-                && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX)
-            {
+            if (check.status == CRITICAL) != is_closed && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX) {
                 let elapsed_ms = now.since(toggled_at).as_millis();
                 return Err(format!(
                     "O: check {} is {}, and its port has been shut ({is_closed}) for {elapsed_ms} ms",
@@ -344,8 +338,7 @@ impl CatalogOracle {
     pub fn busy_reason(&self) -> Option<String> {
         let sessions = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
         let checks = self.live_ttl_checks().len();
-        (sessions + checks > 0)
-            .then(|| format!("{sessions} sessions and {checks} checks are still to run out"))
+        (sessions + checks > 0).then(|| format!("{sessions} sessions and {checks} checks are still to run out"))
     }
 }
 

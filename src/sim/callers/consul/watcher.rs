@@ -124,12 +124,9 @@ impl ProtocolClient for Watcher {
             }
             shared.stats.consul_watch_replies += 1;
             let verdict = match response.status {
-                200 => catalog_oracle.observe(
-                    self.query_id,
-                    response.index,
-                    hash128(&response.body),
-                    pending.min_index,
-                ),
+                200 => {
+                    catalog_oracle.observe(self.query_id, response.index, hash128(&response.body), pending.min_index)
+                }
                 status => Err(format!("28: a query is answered with status {status}: {}", response.text())),
             };
             verdict.map_err(|error| format!("{error} (watcher {})", self.conn.client_id))?;

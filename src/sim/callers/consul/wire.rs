@@ -23,8 +23,7 @@ impl Response {
 }
 
 pub fn encode_request(method: &str, path: &str, body: &str) -> Vec<u8> {
-    format!("{method} /v1/{path} HTTP/1.1\r\nHost: consul\r\nContent-Length: {}\r\n\r\n{body}", body.len())
-        .into_bytes()
+    format!("{method} /v1/{path} HTTP/1.1\r\nHost: consul\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into_bytes()
 }
 
 /// Removes the first response from `input` and returns it, or returns `None` if it is incomplete.

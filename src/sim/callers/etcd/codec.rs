@@ -4,9 +4,7 @@ use std::rc::Rc;
 
 use quorate_realms::kv::model::{ModelRecord, OpResult};
 use quorate_realms::kv::ops::{Compare, CompareOp, Delete, Put, Range, Step, Target, Txn, flag};
-use quorate_wire::protobuf::{
-    Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number,
-};
+use quorate_wire::protobuf::{Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number};
 
 /// The field numbers in `RequestOp` and `ResponseOp`.
 pub mod op_field {
@@ -50,9 +48,7 @@ pub fn encode_txn(out: &mut Vec<u8>, txn: &Txn, node_index: usize) {
                 Step::Range(range) => put_message(out, op_field::RANGE, |out| encode_range(out, range)),
                 Step::Put(put) => put_message(out, op_field::PUT, |out| encode_put(out, put)),
                 Step::Delete(delete) => put_message(out, op_field::DELETE, |out| encode_delete(out, delete)),
-                Step::Node(next) => {
-                    put_message(out, op_field::TXN, |out| encode_txn(out, txn, *next as usize))
-                }
+                Step::Node(next) => put_message(out, op_field::TXN, |out| encode_txn(out, txn, *next as usize)),
             });
         }
     }
@@ -105,11 +101,9 @@ fn decode_records(message: &[u8], number: u64) -> Vec<Rc<ModelRecord>> {
 pub fn decode_result(kind: u8, response: &[u8]) -> OpResult {
     match kind {
         op_field::PUT => OpResult::Put(decode_records(response, 2).pop()),
-        op_field::DELETE => OpResult::Deleted {
-            count: number_in(response, 2),
-            records: decode_records(response, 3),
-            is_complete: true,
-        },
+        op_field::DELETE => {
+            OpResult::Deleted { count: number_in(response, 2), records: decode_records(response, 3), is_complete: true }
+        }
         op_field::RANGE => OpResult::Range {
             count: number_in(response, 4),
             records: decode_records(response, 2),
@@ -129,8 +123,6 @@ pub fn decode_result(kind: u8, response: &[u8]) -> OpResult {
 /// Clears the lease ids, as etcd does in a keys-only range.
 pub fn clear_leases(range: &mut OpResult) {
     if let OpResult::Range { records, .. } = range {
-        records
-            .iter_mut()
-            .for_each(|record| *record = Rc::new(ModelRecord { lease: 0, ..ModelRecord::clone(record) }));
+        records.iter_mut().for_each(|record| *record = Rc::new(ModelRecord { lease: 0, ..ModelRecord::clone(record) }));
     }
 }

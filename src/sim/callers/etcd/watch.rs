@@ -78,9 +78,7 @@ impl Watch {
 
     fn matches(&self, rec: &ModelRecord) -> bool {
         let is_filtered = if rec.version == 0 { self.no_deletions } else { self.no_puts };
-        rec.mod_revision >= self.start_revision
-            && !is_filtered
-            && ops::in_range(&rec.key, &self.key, &self.end)
+        rec.mod_revision >= self.start_revision && !is_filtered && ops::in_range(&rec.key, &self.key, &self.end)
     }
 
     /// The first matching change up to revision `max_revision` that the watch has not received.
@@ -113,9 +111,8 @@ impl Watch {
                     abbreviate(&expected)
                 ));
             }
-            let prev_kv = fields(event)
-                .find(|(number, _)| *number == 3)
-                .map(|(_, prev_kv)| decode_record(prev_kv.bytes()));
+            let prev_kv =
+                fields(event).find(|(number, _)| *number == 3).map(|(_, prev_kv)| decode_record(prev_kv.bytes()));
             let expected_prev = model
                 .get_at(&received.key, received.mod_revision - 1)
                 .filter(|expected_prev| self.prev_kv && expected_prev.version > 0);
@@ -137,15 +134,10 @@ impl Watch {
         }
         if last_revision > 0 {
             if let Some(missing) = self.first_missed(model, last_revision) {
-                return Err(format!(
-                    "30: revision {last_revision} is split, {} is missing",
-                    abbreviate(missing)
-                ));
+                return Err(format!("30: revision {last_revision} is split, {} is missing", abbreviate(missing)));
             }
             if header_revision < last_revision {
-                return Err(format!(
-                    "30: a change of revision {last_revision} was sent at revision {header_revision}"
-                ));
+                return Err(format!("30: a change of revision {last_revision} was sent at revision {header_revision}"));
             }
             (self.resume_revision, self.resume_change) = (last_revision + 1, self.next_change);
         }

@@ -114,9 +114,7 @@ impl Reader {
                 out = self.grpc.connect();
                 self.grpc.call(&mut out, "/etcdserverpb.KV/Range", &message);
             }
-            Door::Consul => {
-                out = format!("GET /v1/kv/{CONSUL_KEY}?stale HTTP/1.1\r\nHost: consul\r\n\r\n").into()
-            }
+            Door::Consul => out = format!("GET /v1/kv/{CONSUL_KEY}?stale HTTP/1.1\r\nHost: consul\r\n\r\n").into(),
             Door::Dns => {
                 message.extend([0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]); // A header with one question.
                 for label in [&host_name(), "node", "consul", ""] {
@@ -146,9 +144,9 @@ impl Reader {
         while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
             if header.kind == ResponseKind::Reply as u8 {
                 let verdict = shared.oracle.check_read(&query(), body);
-                return Some(verdict.and_then(|(revision, _)| {
-                    check_at_least("revision", revision, self.min_progress.revision)
-                }));
+                return Some(
+                    verdict.and_then(|(revision, _)| check_at_least("revision", revision, self.min_progress.revision)),
+                );
             }
         }
         None
@@ -157,14 +155,10 @@ impl Reader {
     fn check_etcd(&mut self, bytes: &[u8], shared: &SharedState) -> Option<Verdict> {
         let mut events = self.grpc.receive(bytes, &mut Vec::new()).ok()?.into_iter();
         let message =
-            events.find_map(
-                |event| if let GrpcEvent::Message(_, message) = event { Some(message) } else { None },
-            )?;
+            events.find_map(|event| if let GrpcEvent::Message(_, message) = event { Some(message) } else { None })?;
         let (revision, count) = (number_in(bytes_field(&message, 1), 3), number_in(&message, 4));
         let model = &shared.oracle.model;
-        if revision > model.revision
-            || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64
-        {
+        if revision > model.revision || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64 {
             return Some(Err(format!(
                 "12: a range counts {count} keys at revision {revision}, which contradicts the log"
             )));

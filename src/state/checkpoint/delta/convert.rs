@@ -68,13 +68,7 @@ impl SnapshotConverter {
                     let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
                     let (first, entries) = (block.first, block.ends.len() as u64);
                     Item::Block(
-                        HistoryBlock {
-                            id,
-                            first_entry: first,
-                            entries,
-                            modified_index: self.index,
-                            location,
-                        },
+                        HistoryBlock { id, first_entry: first, entries, modified_index: self.index, location },
                         &bytes,
                     )
                     .encode(&mut part);

@@ -15,9 +15,7 @@ use crate::checkpoint::index::{self, CHUNK_BYTES, Entry, RecordEncoder};
 use crate::checkpoint::manifest::{HistoryBlock, Manifest};
 use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger};
 use crate::checkpoint::stream::Appender;
-use crate::checkpoint::{
-    CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, split_key,
-};
+use crate::checkpoint::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, split_key};
 use crate::snapshot::HISTORY_TABLE;
 use crate::table::{LeafDecoder, LeafRef};
 
@@ -26,8 +24,7 @@ const ITEMS_PER_STEP: usize = 1024;
 /// The maximum number of entries queued behind leaves that are being trimmed.
 const QUEUE_MAX: usize = 1024;
 
-const MISMATCH: CorruptionError =
-    CorruptionError::Malformed("the difference does not fit this node's checkpoint");
+const MISMATCH: CorruptionError = CorruptionError::Malformed("the difference does not fit this node's checkpoint");
 
 /// The result of [`DeltaReceiver::step`].
 #[derive(Debug)]
@@ -99,11 +96,7 @@ impl DeltaReceiver {
         DeltaReceiver {
             parts: VecDeque::new(),
             offset: 0,
-            local: LocalIndex {
-                runs: RunMerger::new(runs),
-                entries: VecDeque::new(),
-                blocks: blocks.clone(),
-            },
+            local: LocalIndex { runs: RunMerger::new(runs), entries: VecDeque::new(), blocks: blocks.clone() },
             keep_from: None,
             queue: VecDeque::new(),
             queue_start: 0,
@@ -112,10 +105,7 @@ impl DeltaReceiver {
             is_finished: false,
             manifest: Manifest { runs: vec![Vec::new()], ..Manifest::default() },
             table_totals: BTreeMap::new(),
-            stream: Appender::new(
-                ExtentUsage::new(checkpoint.usage.extent_bytes, empty_extents),
-                *next_extent,
-            ),
+            stream: Appender::new(ExtentUsage::new(checkpoint.usage.extent_bytes, empty_extents), *next_extent),
             encoder: RecordEncoder::default(),
             last_key: Vec::new(),
             decoder: LeafDecoder::default(),
@@ -138,8 +128,7 @@ impl DeltaReceiver {
 
     /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        !self.stream.full_extents.is_empty()
-            || !self.is_waiting && (self.is_finished || !self.parts.is_empty())
+        !self.stream.full_extents.is_empty() || !self.is_waiting && (self.is_finished || !self.parts.is_empty())
     }
 
     /// Does a bounded amount of work. Must not be called again after `Done` or an error.
@@ -252,9 +241,7 @@ impl DeltaReceiver {
         let is_consumed = upper_bound <= end;
         if &upper_bound[..] > from {
             self.reads.push_back(
-                leaf_ref
-                    .location
-                    .read_request(ReadTag::Leaves(self.queue_start + self.queue.len() as u64, 0)),
+                leaf_ref.location.read_request(ReadTag::Leaves(self.queue_start + self.queue.len() as u64, 0)),
             );
             self.queue.push_back(Slot::Trim { entry: value.clone(), from: from.to_vec(), end });
         }
@@ -271,8 +258,7 @@ impl DeltaReceiver {
             (Entry::decode_trusted(entry), split_key(from));
         let end = end.strip_prefix(&id);
         let mut records = self.decoder.verify(leaf_ref, bytes)?;
-        records
-            .retain(|(key, _)| key.compare(from).is_ge() && end.is_none_or(|end| key.compare(end).is_lt()));
+        records.retain(|(key, _)| key.compare(from).is_ge() && end.is_none_or(|end| key.compare(end).is_lt()));
         let Some(image) = self.decoder.pack(&records) else {
             self.queue[index] = Slot::Empty;
             return Ok(());
@@ -284,8 +270,7 @@ impl DeltaReceiver {
             }
         }
         let checksum = image.encode(&mut bytes);
-        let leaf_ref =
-            LeafRef { location: self.stream.append(&bytes, checksum), records: image.count() as u32 };
+        let leaf_ref = LeafRef { location: self.stream.append(&bytes, checksum), records: image.count() as u32 };
         let key = [&id, &image.first_key().to_vec()[..]].concat();
         self.queue[index] =
             Slot::Ready(key, Entry { leaf_ref, modified_index, summaries: &kept_summaries.bytes }.to_vec());
@@ -299,10 +284,8 @@ impl DeltaReceiver {
         key.clone_into(&mut self.last_key);
         let (leaf_ref, table_totals) =
             (Entry::decode_trusted(value).leaf_ref, self.table_totals.entry(split_key(key).0).or_default());
-        *table_totals = (
-            table_totals.0 + u64::from(leaf_ref.records),
-            table_totals.1.wrapping_add(leaf_ref.location.checksum),
-        );
+        *table_totals =
+            (table_totals.0 + u64::from(leaf_ref.records), table_totals.1.wrapping_add(leaf_ref.location.checksum));
         self.encoder.push(key, value);
         if self.encoder.bytes.len() >= CHUNK_BYTES {
             self.finish_chunk();
@@ -320,9 +303,8 @@ impl DeltaReceiver {
     /// Verifies each table's record count and digest against the sender's, and completes the manifest.
     fn finish(&mut self) -> Result<ReceiveStep, CorruptionError> {
         let mut tables = self.manifest.parts.iter().filter(|part| part.id[1] != HISTORY_TABLE);
-        let is_equal = tables.all(|part| {
-            self.table_totals.remove(&part.id).unwrap_or_default() == (part.count, part.digest as u64)
-        });
+        let is_equal = tables
+            .all(|part| self.table_totals.remove(&part.id).unwrap_or_default() == (part.count, part.digest as u64));
         if !is_equal || !self.table_totals.is_empty() {
             return Err(MISMATCH);
         }

@@ -199,8 +199,7 @@ impl ReadTask for DeltaSender {
             ReadTag::Leaves(part_number, first) => (part_number, first),
             ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
         };
-        let plan =
-            self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
+        let plan = self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
         let is_read = |location: Location| location.offset < read.offset + read.len as u64;
         for &(leaf_ref, hole_offset) in
             plan.holes[first..].iter().take_while(|(leaf_ref, _)| is_read(leaf_ref.location))

@@ -46,8 +46,7 @@ fn delta_makes_receiver_equal_to_sender() {
         let key_space = *rng.pick(&[30u64, 600, 6_000]);
         // Different insertion orders give each node different leaf boundaries.
         for (node, step) in nodes.iter_mut().zip([1, 7, 11]) {
-            (0..key_space)
-                .for_each(|n| node.put(0, (n * step % key_space).to_be_bytes()[5..].to_vec(), vec![0; 40]));
+            (0..key_space).for_each(|n| node.put(0, (n * step % key_space).to_be_bytes()[5..].to_vec(), vec![0; 40]));
         }
         for round in 0..16 {
             let (lagging, remove_rate) = (rng.below(3) as usize, if round % 8 < 4 { 0.2 } else { 0.95 });
@@ -65,15 +64,11 @@ fn delta_makes_receiver_equal_to_sender() {
             assert!(nodes[sender].save(|_| true));
             let [sender, receiver] = nodes.get_disjoint_mut([sender, lagging]).unwrap();
             let base_index = receiver.checkpoint_log_index;
-            transfer(sender, receiver, base_index)
-                .unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
+            transfer(sender, receiver, base_index).unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
             (receiver.models, receiver.index) = (sender.models.clone(), sender.index);
             let [mut sender_state, mut receiver_state] =
                 [&sender, &receiver].map(|node| node.open(LeafMode::Load).unwrap().0);
-            assert!(
-                receiver_state.tables.iter().map(records).eq(sender.models.clone()),
-                "seed {seed} round {round}"
-            );
+            assert!(receiver_state.tables.iter().map(records).eq(sender.models.clone()), "seed {seed} round {round}");
             assert_eq!(receiver_state.history.digest(), sender_state.history.digest());
             assert_eq!(
                 receiver_state.tables[0].take_summaries().unwrap().digest(),
@@ -91,9 +86,6 @@ fn delta_size_tracks_changes_and_mismatch_is_detected() {
     (0..100).for_each(|n| sender.put(0, key(n * 97), vec![2; 1_000]));
     assert!(sender.save(|_| true));
     let sent_bytes = transfer(&sender, &mut receiver, 10_000).unwrap();
-    assert!(
-        sent_bytes < 110_000 && records(&receiver.state.tables[0]) == sender.models[0],
-        "{sent_bytes} bytes"
-    );
+    assert!(sent_bytes < 110_000 && records(&receiver.state.tables[0]) == sender.models[0], "{sent_bytes} bytes");
     assert!(matches!(transfer(&sender, &mut diverged_node, 10_000), Err(CorruptionError::Malformed(_))));
 }

@@ -48,9 +48,8 @@ pub struct Disk(pub BTreeMap<u64, Block>, pub Arc<AtomicU64>);
 
 impl Disk {
     pub fn bytes(&self, offset: u64, len: usize) -> Vec<u8> {
-        let extents: Vec<&[u8]> = (offset / EXTENT_BYTES..(offset + len as u64).div_ceil(EXTENT_BYTES))
-            .map(|n| &self.0[&n][..])
-            .collect();
+        let extents: Vec<&[u8]> =
+            (offset / EXTENT_BYTES..(offset + len as u64).div_ceil(EXTENT_BYTES)).map(|n| &self.0[&n][..]).collect();
         extents.concat()[(offset % EXTENT_BYTES) as usize..][..len].to_vec()
     }
 
@@ -113,8 +112,7 @@ impl Node {
         for _ in 0..count {
             let (table, n) = (self.rng.below(2) as usize, self.rng.below(key_space));
             let key = [vec![b'k'; (n % 3 * 20) as usize], n.to_be_bytes()[5..].to_vec()].concat();
-            let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100])
-                << (7 * u32::from(self.rng.chance(0.001)));
+            let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100]) << (7 * u32::from(self.rng.chance(0.001)));
             let value = vec![self.rng.below(8) as u8; length];
             if self.rng.chance(0.02) {
                 let view = self.state.tables[table].view();
@@ -137,8 +135,7 @@ impl Node {
             self.checkpoint.merge();
         }
         let index = self.index;
-        let mut writer =
-            CheckpointWriter::begin(&mut self.checkpoint, &mut self.state, index, self.disk_limit);
+        let mut writer = CheckpointWriter::begin(&mut self.checkpoint, &mut self.state, index, self.disk_limit);
         while on_step(self) {
             match writer.step(&mut self.checkpoint, &mut self.state) {
                 WriteStep::More | WriteStep::Planned(_) => {}
@@ -208,8 +205,7 @@ impl Node {
     }
 
     pub fn open(&self, leaf_mode: LeafMode) -> Result<(State, CheckpointIndex), CorruptionError> {
-        let mut opener =
-            CheckpointOpener::new(&self.root.0, EXTENT_BYTES, self.root.1.iter().copied(), leaf_mode)?;
+        let mut opener = CheckpointOpener::new(&self.root.0, EXTENT_BYTES, self.root.1.iter().copied(), leaf_mode)?;
         while !opener.is_ready() {
             if opener.has_work() {
                 opener.step()?;

@@ -66,8 +66,7 @@ impl CheckpointWriter {
     /// the removal.
     fn extend_previous_range(&mut self, checkpoint: &mut CheckpointIndex, key: &[u8]) {
         let mut entries = checkpoint.index.descend(Bound::Included(key));
-        let previous =
-            entries.next().filter(|(found_key, _)| *found_key == *key).and_then(|_| entries.next());
+        let previous = entries.next().filter(|(found_key, _)| *found_key == *key).and_then(|_| entries.next());
         let Some((previous, value)) = previous.filter(|(previous, _)| previous.starts_with(&key[..2])) else {
             return;
         };
@@ -80,12 +79,7 @@ impl CheckpointWriter {
         }
     }
 
-    pub(super) fn retire_stale(
-        &mut self,
-        mut list: usize,
-        mut position: usize,
-        checkpoint: &mut CheckpointIndex,
-    ) {
+    pub(super) fn retire_stale(&mut self, mut list: usize, mut position: usize, checkpoint: &mut CheckpointIndex) {
         let mut index_key = Vec::new();
         for _ in 0..RETIRES_PER_STEP {
             let Some((id, keys)) = checkpoint.stale_keys.get(list) else { break };
@@ -100,11 +94,7 @@ impl CheckpointWriter {
             position += 1;
         }
         self.end_step();
-        self.phase = if list < checkpoint.stale_keys.len() {
-            Phase::Retire(list, position)
-        } else {
-            Phase::Replace(0)
-        };
+        self.phase = if list < checkpoint.stale_keys.len() { Phase::Retire(list, position) } else { Phase::Replace(0) };
     }
 
     /// Removes all index entries of the tables that are rewritten in full.
@@ -212,20 +202,17 @@ impl CheckpointWriter {
     fn finish_plan(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
         let (size, moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
         let mut old = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
-        let is_damaged = |location: Location| {
-            location.extents(size).any(|extent| checkpoint.damaged_extents.contains(&extent))
-        };
+        let is_damaged =
+            |location: Location| location.extents(size).any(|extent| checkpoint.damaged_extents.contains(&extent));
         for (id, block, modified_index) in std::mem::take(&mut self.blocks) {
             while let Some(dropped) = old.next_if(|old| (old.id, old.first_entry) < (id, block.first)) {
                 self.stream.usage.remove(dropped.location);
             }
             // Entries are only appended, so a block with the same entries has the same bytes.
-            let unchanged = old.next_if(|old| {
-                (old.id, old.first_entry, old.entries) == (id, block.first, block.ends.len() as u64)
-            });
+            let unchanged =
+                old.next_if(|old| (old.id, old.first_entry, old.entries) == (id, block.first, block.ends.len() as u64));
             let must_move = |location| {
-                is_damaged(location)
-                    || self.cleaner_pass.as_ref().is_some_and(|pass| pass.should_move(location, size))
+                is_damaged(location) || self.cleaner_pass.as_ref().is_some_and(|pass| pass.should_move(location, size))
             };
             match unchanged {
                 Some(unchanged) if must_move(unchanged.location) => {
@@ -241,8 +228,7 @@ impl CheckpointWriter {
         // Even a short run keeps an extent in use, so it counts as at least one extent.
         let run_bytes = |run: &Vec<Location>| run.iter().map(|location| u64::from(location.len)).sum::<u64>();
         let first_run_bytes = self.manifest.runs.first().map_or(0, run_bytes);
-        let later_run_bytes: u64 =
-            self.manifest.runs.iter().skip(1).map(|run| run_bytes(run).max(size)).sum();
+        let later_run_bytes: u64 = self.manifest.runs.iter().skip(1).map(|run| run_bytes(run).max(size)).sum();
         let new_run_bytes = ENTRY_BYTES * (self.changes.len() + self.leaves.len() as u64);
         self.is_full_run = later_run_bytes + new_run_bytes.max(size) > first_run_bytes / 4
             || self.manifest.runs.len() >= RUNS_MAX
@@ -254,8 +240,7 @@ impl CheckpointWriter {
                 .for_each(|location| self.stream.usage.remove(location));
         }
         self.phase = Phase::Leaves;
-        let block_bytes: usize =
-            self.blocks.iter().map(|(_, block, _)| block.bytes.len() + 4 * block.ends.len()).sum();
+        let block_bytes: usize = self.blocks.iter().map(|(_, block, _)| block.bytes.len() + 4 * block.ends.len()).sum();
         WriteStep::Planned(
             (self.leaf_bytes + block_bytes) as u64
                 + moved_bytes

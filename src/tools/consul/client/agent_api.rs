@@ -9,7 +9,8 @@ use super::connection::BufferedResponse;
 use super::http::{ClientRequest, NO_SERVERS, failure_response};
 use super::{Agent, config, lock, sync};
 
-const NO_SCRIPTS: &str = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+const NO_SCRIPTS: &str =
+    "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
 /// The error that a server returns until the agent's heartbeat has registered the node.
 const NO_NODE: &str = "Missing node registration";
 
@@ -25,10 +26,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
     if agent.is_name_taken.load(Relaxed)
         && ["service/", "check/", "maintenance"].iter().any(|prefix| rest.starts_with(prefix))
     {
-        return Err(ApiError::new(
-            500,
-            "another host has this agent's name; give the agent another node_name",
-        ));
+        return Err(ApiError::new(500, "another host has this agent's name; give the agent another node_name"));
     }
     if let Some(change) = Change::parse(&request.path, request.query, request.body)? {
         return register(agent, request, change).map(Some);
@@ -42,8 +40,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
         "leave" => agent.leave().map_err(internal_error)?,
         "reload" => agent.reload().map_err(internal_error)?,
         "join" => {
-            let (host, port) =
-                config::parse_server(argument, agent.config.tls.is_some()).map_err(internal_error)?;
+            let (host, port) = config::parse_server(argument, agent.config.tls.is_some()).map_err(internal_error)?;
             agent
                 .probe(&agent.servers.add(&host, port))
                 .map_err(|error| internal_error(format!("Failed to join {argument}: {error}")))?;
@@ -78,9 +75,7 @@ pub fn exit_if_left(agent: &Agent, leave_requested: bool) {
 /// ACLs are disabled.
 fn authorize(agent: &Agent, request: &ClientRequest<'_>) -> Result<(), ApiError> {
     let body = json!([{"Resource": "agent", "Segment": agent.config.name, "Access": "write"}]).to_string();
-    let Some(response) =
-        agent.servers.call("POST /v1/internal/acl/authorize", &request.token, body.as_bytes())
-    else {
+    let Some(response) = agent.servers.call("POST /v1/internal/acl/authorize", &request.token, body.as_bytes()) else {
         return if agent.config.has_acl { Err(ApiError::new(500, NO_SERVERS)) } else { Ok(()) };
     };
     let decisions: Value = serde_json::from_slice(&response.body).unwrap_or_default();
@@ -96,11 +91,7 @@ fn authorize(agent: &Agent, request: &ClientRequest<'_>) -> Result<(), ApiError>
 }
 
 /// Forwards a registration change to a server, which authorizes and applies it, and then records it in the local registry.
-fn register(
-    agent: &Agent,
-    request: &ClientRequest<'_>,
-    change: Change,
-) -> Result<BufferedResponse, ApiError> {
+fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Result<BufferedResponse, ApiError> {
     if change.has_script() && !agent.config.allows_scripts {
         return Err(ApiError::new(500, NO_SCRIPTS));
     }
@@ -113,8 +104,7 @@ fn register(
     }
     let change_lock = lock(&agent.change_lock);
     let has_target = lock(&agent.registry).has_target(&change);
-    let forward =
-        || request.forward(agent).map_or_else(|failure| failure_response(&failure), |(response, _)| response);
+    let forward = || request.forward(agent).map_or_else(|failure| failure_response(&failure), |(response, _)| response);
     let mut response = forward();
     // The catalog has lost the service or check, which the server needs to authorize the change. Restore it and retry.
     if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {

@@ -45,8 +45,8 @@ pub struct AgentConfig {
 /// Parses a server's address in `retry_join` or `consul join`.
 pub fn parse_server(text: &str, has_tls: bool) -> Result<(String, u16), String> {
     let default_port = if has_tls { 8501 } else { 8500 };
-    let (host, port) = host_and_port(text, default_port)
-        .map_err(|error| format!("{error}; cloud auto-join is not supported"))?;
+    let (host, port) =
+        host_and_port(text, default_port).map_err(|error| format!("{error}; cloud auto-join is not supported"))?;
     Ok((host, if port == GOSSIP_PORT { default_port } else { port }))
 }
 
@@ -56,10 +56,7 @@ impl AgentConfig {
             return Err("data_dir cannot be empty".into());
         }
         if settings.http_addr.starts_with("unix://") {
-            return Err(
-                "addresses.http: a client agent cannot listen on a Unix socket; use a loopback address"
-                    .into(),
-            );
+            return Err("addresses.http: a client agent cannot listen on a Unix socket; use a loopback address".into());
         }
         if settings.https_port > 0 {
             warnings.push("ports.https has no effect: a client agent serves only HTTP".into());
@@ -70,16 +67,14 @@ impl AgentConfig {
         let http = settings.listen_address(&settings.http_addr, settings.http_port)?.address();
         let public_address = http.filter(|addr| !addr.ip().is_loopback() && !settings.has_acl);
         warnings.extend(
-            public_address
-                .map(|addr| format!("any client that reaches {addr} can read and change everything")),
+            public_address.map(|addr| format!("any client that reaches {addr} can read and change everything")),
         );
         let tls = settings.tls.server_tls_setting.map(|key| {
             let files = &settings.tls.defaults;
             if files.ca.is_empty() {
                 return Err(format!("{key} needs tls.defaults.ca_file"));
             }
-            let client_cert =
-                (!files.cert.is_empty()).then(|| (Path::new(&files.cert), Path::new(&files.key)));
+            let client_cert = (!files.cert.is_empty()).then(|| (Path::new(&files.cert), Path::new(&files.key)));
             quorate_tls::client_config(Path::new(&files.ca), client_cert).map_err(|error| error.to_string())
         });
         let tls = tls.transpose()?;
@@ -88,26 +83,22 @@ impl AgentConfig {
             .iter()
             .map(|text| parse_server(text, tls.is_some()).map_err(|error| format!("retry_join: {error}")));
         let parse_recursor = |text: &String| {
-            let addr = host_and_port(text, 53)
-                .ok()
-                .and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));
+            let addr =
+                host_and_port(text, 53).ok().and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));
             addr.ok_or_else(|| format!("recursors: {text:?} is neither ADDRESS nor ADDRESS:PORT"))
         };
         let allows_scripts = settings.allows_scripts || settings.allows_local_scripts;
         let parse_definition = |definition: &Definition| {
             let invalid = |error: &str| format!("the definition of {:?}: {error}", definition.id());
             match Change::parse(definition.path, "", definition.body.to_string().as_bytes()) {
-                Ok(Some(change)) if allows_scripts || !change.has_script() => {
-                    Ok((change, definition.token.clone()))
-                }
+                Ok(Some(change)) if allows_scripts || !change.has_script() => Ok((change, definition.token.clone())),
                 Ok(_) => Err(invalid("scripts are disabled on this agent; set enable_local_script_checks")),
                 Err(api_error) => Err(invalid(&api_error.text)),
             }
         };
         settings.definitions.sort_by_key(|definition| !definition.path.contains("service"));
-        let address = [&settings.advertise_addr, &settings.bind_addr]
-            .into_iter()
-            .find_map(|text| text.parse::<IpAddr>().ok());
+        let address =
+            [&settings.advertise_addr, &settings.bind_addr].into_iter().find_map(|text| text.parse::<IpAddr>().ok());
         let name = match &*settings.name {
             "" => std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
             name => name.to_owned(),

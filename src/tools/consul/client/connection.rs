@@ -32,11 +32,7 @@ pub struct BufferedResponse {
 
 impl BufferedResponse {
     pub fn text(status: u16, text: &str) -> BufferedResponse {
-        BufferedResponse {
-            status,
-            headers: b"Content-Type: text/plain; charset=utf-8\r\n".to_vec(),
-            body: text.into(),
-        }
+        BufferedResponse { status, headers: b"Content-Type: text/plain; charset=utf-8\r\n".to_vec(), body: text.into() }
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -102,11 +98,9 @@ impl Connection {
         let (mut response, length) = loop {
             let mut rest = &self.input[..];
             if let Some(head) = take_head::<HEADERS_MAX>(&mut rest).map_err(io::Error::other)? {
-                let mut response =
-                    BufferedResponse { status: head.status, headers: Vec::new(), body: Vec::new() };
+                let mut response = BufferedResponse { status: head.status, headers: Vec::new(), body: Vec::new() };
                 head.headers().put_end_to_end(&mut response.headers, &[]);
-                let length =
-                    (!head.is_chunked()).then(|| head.numeric_header("content-length").unwrap_or(0) as usize);
+                let length = (!head.is_chunked()).then(|| head.numeric_header("content-length").unwrap_or(0) as usize);
                 self.input.drain(..self.input.len() - rest.len());
                 break (response, length);
             }

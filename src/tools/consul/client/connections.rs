@@ -81,8 +81,7 @@ impl Connection {
     /// this connection was evicted earlier.
     pub fn set_buffered(&self, bytes: usize) -> io::Result<()> {
         let mut table = lock(&self.registry.table);
-        let entry =
-            table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
+        let entry = table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
         let previous = std::mem::replace(&mut entry.bytes, bytes);
         table.bytes = table.bytes - previous + bytes;
         while table.bytes > self.registry.bytes_max {

@@ -25,20 +25,14 @@ impl Agent {
     /// Returns whether the server has a leader. Also learns its DNS port and the other servers.
     pub(super) fn probe(&self, server: &Server) -> Result<bool, String> {
         let request = self.servers.build_request("GET /v1/internal/agent/server", &[], "", b"");
-        let response = self
-            .servers
-            .send_with_timeout(server, &request, REQUEST_TIMEOUT)
-            .map_err(|error| error.to_string())?;
+        let response =
+            self.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let info: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let datacenter = info["Datacenter"].as_str();
         server.is_other_datacenter.store(datacenter != Some(&self.config.datacenter), Relaxed);
-        let datacenter =
-            datacenter.ok_or("this is not the HTTP port of a quorate server that supports agents")?;
+        let datacenter = datacenter.ok_or("this is not the HTTP port of a quorate server that supports agents")?;
         if datacenter != self.config.datacenter {
-            return Err(format!(
-                "it is in the datacenter {datacenter}, and this agent in {}",
-                self.config.datacenter
-            ));
+            return Err(format!("it is in the datacenter {datacenter}, and this agent in {}", self.config.datacenter));
         }
         server.dns_port.store(info["DNS"].as_u64().unwrap_or(0) as u16, Relaxed);
         // Servers on different hosts usually have the same port.
@@ -81,9 +75,8 @@ impl Heartbeater {
         let outcome = self.choose_server(agent).and_then(|server| {
             let _guard = lock(&agent.heartbeat_lock);
             if !agent.is_leaving.load(Relaxed) {
-                send_heartbeat(agent, &server).map_err(|error| {
-                    format!("the heartbeat to {}:{} has failed: {error}", server.host, server.port)
-                })?;
+                send_heartbeat(agent, &server)
+                    .map_err(|error| format!("the heartbeat to {}:{} has failed: {error}", server.host, server.port))?;
             }
             Ok(format!("using the server {}:{}", server.host, server.port))
         });
@@ -122,25 +115,21 @@ impl Heartbeater {
         }
         agent.servers.all_unreachable.store(true, Relaxed);
         errors.sort();
-        Err(format!(
-            "no server answers; check retry_join, and client_addr on the servers. {}",
-            errors.join("; ")
-        ))
+        Err(format!("no server answers; check retry_join, and client_addr on the servers. {}", errors.join("; ")))
     }
 }
 
 fn send_heartbeat(agent: &Agent, server: &Server) -> Result<(), String> {
-    let node = json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
+    let node =
+        json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
     let request = agent.servers.build_request(
         "PUT /v1/internal/agent/heartbeat",
         &[],
         &agent.internal_token(),
         node.to_string().as_bytes(),
     );
-    let response = agent
-        .servers
-        .send_with_timeout(server, &request, REQUEST_TIMEOUT)
-        .map_err(|error| error.to_string())?;
+    let response =
+        agent.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&response.body);
     let is_name_taken = response.status == 409 || text.contains("is reserved by node");
     if is_name_taken || response.status == 200 {

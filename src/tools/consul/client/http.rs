@@ -9,8 +9,7 @@ use quorate_doors::consul::local::{self, AGENT_HEADER, BODY_MAX, CROSS_SITE_ERRO
 use quorate_doors::probe::CHECK_HEADER;
 use quorate_wire::chunks::{LAST_CHUNK, put_chunk};
 use quorate_wire::http1::{
-    self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode, put_header,
-    put_status,
+    self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode, put_header, put_status,
 };
 
 use super::connection::{BufferedResponse, is_closed};
@@ -51,16 +50,13 @@ impl ClientRequest<'_> {
     /// Returns the cache key if a stale response is acceptable. That includes `/v1/agent/`, which Consul's agents serve from
     /// local state.
     fn cache_key(&self) -> Option<String> {
-        let allows_stale = ["stale", "cached"].iter().any(|name| self.param(name).is_some())
-            && self.param("max_stale").is_none();
+        let allows_stale =
+            ["stale", "cached"].iter().any(|name| self.param(name).is_some()) && self.param("max_stale").is_none();
         let is_cacheable = self.method == "GET"
             && (allows_stale || self.path.starts_with("/v1/agent/"))
             && !self.path.starts_with("/v1/acl/");
-        let params =
-            self.query.split('&').filter(|part| !part.starts_with("index=") && !part.starts_with("wait="));
-        is_cacheable.then(|| {
-            format!("{:?}", (&self.token, self.accepts_gzip, &self.path, params.collect::<Vec<_>>()))
-        })
+        let params = self.query.split('&').filter(|part| !part.starts_with("index=") && !part.starts_with("wait="));
+        is_cacheable.then(|| format!("{:?}", (&self.token, self.accepts_gzip, &self.path, params.collect::<Vec<_>>())))
     }
 }
 
@@ -112,12 +108,7 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
 }
 
 /// Writes a response to the client. A streamed body uses chunked encoding, except for HTTP/1.0, which lacks it.
-fn send(
-    mut client: &TcpStream,
-    (response, rest): Response,
-    should_close: bool,
-    is_http10: bool,
-) -> io::Result<()> {
+fn send(mut client: &TcpStream, (response, rest): Response, should_close: bool, is_http10: bool) -> io::Result<()> {
     let mut out = Vec::new();
     if rest.is_none() {
         response.encode(&mut out);
@@ -147,8 +138,7 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     let target = local::origin_form(http_request.target);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let decode = |raw: &str, plus_as_space| {
-        String::from_utf8_lossy(&percent_decode(raw.as_bytes(), plus_as_space).unwrap_or(raw.into()))
-            .into_owned()
+        String::from_utf8_lossy(&percent_decode(raw.as_bytes(), plus_as_space).unwrap_or(raw.into())).into_owned()
     };
     let client_token = [
         decode(param(query, "token").unwrap_or_default(), true),
@@ -162,21 +152,14 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     // Restrict requests from health checks, because a client that cannot reach this port could register a check that can.
     let is_check = !http_request.headers.get(CHECK_HEADER).is_empty();
     if is_check && !matches!(http_request.method, "GET" | "HEAD") {
-        return (
-            BufferedResponse::text(403, "Permission denied: a health check may only read from an agent"),
-            None,
-        );
+        return (BufferedResponse::text(403, "Permission denied: a health check may only read from an agent"), None);
     }
     let token = client_token.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
     let path = decode(path, false);
     let mut headers = Vec::new();
     http_request.headers.put_end_to_end(&mut headers, &AGENT_HEADERS);
-    let mut upstream = agent.servers.build_request(
-        &format!("{} {target}", http_request.method),
-        &headers,
-        &token,
-        &http_request.body,
-    );
+    let mut upstream =
+        agent.servers.build_request(&format!("{} {target}", http_request.method), &headers, &token, &http_request.body);
     upstream.is_idempotent =
         http_request.method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
     upstream.is_streaming = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");
@@ -242,9 +225,8 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
 pub fn failure_response(failure: &Failure) -> BufferedResponse {
     match failure {
         Failure::Unreachable => BufferedResponse::text(500, NO_SERVERS),
-        Failure::Unknown(error) => BufferedResponse::text(
-            500,
-            &format!("rpc error making call: {error}; the request may have been executed"),
-        ),
+        Failure::Unknown(error) => {
+            BufferedResponse::text(500, &format!("rpc error making call: {error}; the request may have been executed"))
+        }
     }
 }

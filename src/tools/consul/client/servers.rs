@@ -64,10 +64,7 @@ pub struct ServerPool {
 impl ServerPool {
     pub fn new(agent_config: &AgentConfig) -> ServerPool {
         // Consul's server certificates have this name.
-        let tls = agent_config
-            .tls
-            .clone()
-            .map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
+        let tls = agent_config.tls.clone().map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
         let servers = ServerPool {
             servers: Mutex::default(),
             all_unreachable: false.into(),
@@ -132,9 +129,8 @@ impl ServerPool {
             .map_or_else(|| Connection::dial(&server.host, server.port, self.tls.as_ref()), Ok)
             .map_err(|error| (error, false))?;
         let should_abort = || should_abort() || server.failures.load(Relaxed) != failures;
-        let (response, has_more) = conn
-            .exchange(&request.bytes, request.is_streaming, &should_abort)
-            .map_err(|error| (error, true))?;
+        let (response, has_more) =
+            conn.exchange(&request.bytes, request.is_streaming, &should_abort).map_err(|error| (error, true))?;
         if has_more {
             return Ok((response, Some(conn)));
         }
@@ -165,15 +161,13 @@ impl ServerPool {
             // Forget old attempts, because every server may fail and recover during one blocking query.
             tried.retain(|(_, tried_at)| tried_at.elapsed() < RETRY_AFTER);
             let is_candidate = |server: &Arc<Server>| {
-                !server.is_other_datacenter.load(Relaxed)
-                    && !tried.iter().any(|(other, _)| Arc::ptr_eq(server, other))
+                !server.is_other_datacenter.load(Relaxed) && !tried.iter().any(|(other, _)| Arc::ptr_eq(server, other))
             };
             let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
             let failures = server.failures.load(Relaxed);
             match self.send_to(&server, &server.idle, request, should_abort) {
                 // The heartbeat has marked this server as failed in the meantime, so another server may have a leader.
-                Ok((response, _))
-                    if response.is_error(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
+                Ok((response, _)) if response.is_error(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
                 Ok(response) => return Ok(response),
                 Err((error, true)) if !request.is_idempotent || should_abort() => {
                     return Err(Failure::Unknown(error));

@@ -83,10 +83,8 @@ pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()>
         return Some(());
     }
     let read = |line| {
-        let response = agent
-            .servers
-            .call(line, &agent.internal_token(), b"")
-            .filter(|response| response.status == 200)?;
+        let response =
+            agent.servers.call(line, &agent.internal_token(), b"").filter(|response| response.status == 200)?;
         serde_json::from_slice::<Value>(&without_deep_values(&response.body)).ok()
     };
     let (services, checks) = (read("GET /v1/agent/services")?, read("GET /v1/agent/checks")?);

@@ -34,11 +34,7 @@ fn an_agents_file_becomes_a_configuration() {
             colour = "red"
         "#;
     let plan = build_plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
-    assert_eq!(
-        plan.endpoint,
-        Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())),
-        "a flag counts more than a file"
-    );
+    assert_eq!(plan.endpoint, Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())), "a flag counts more than a file");
     assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
     assert_eq!((plan.config.log, &plan.config.data_dir), (tracing::Level::ERROR, &PathBuf::from("/d")));
     let consul = &plan.config.doors.consul;
@@ -84,8 +80,7 @@ fn https_is_served_with_the_certificates_that_consul_had() {
     };
     assert_eq!(https(files), expected("c", None, false));
     assert_eq!(https(&format!("{files}, verify_incoming_https = true")), expected("c", Some("a"), false));
-    let with_defaults =
-        |extra: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {extra} }}");
+    let with_defaults = |extra: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {extra} }}");
     assert_eq!(https(&with_defaults("grpc { use_auto_cert = true }")), expected("c", Some("a"), false));
     let https_block = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
     assert_eq!(https(&with_defaults(https_block)), expected("own", None, true));
@@ -103,11 +98,7 @@ fn invalid_settings_are_rejected_with_a_hint() {
         (&["-server", "-data-dir=d", "-members=1=10.0.0.1:1,2=10.0.0.2:1"], "", "-bind"),
         (&["-dev", "-client={{ GetPrivateIP }}"], "", "templates are not supported"),
         (&["-dev", "-https-port=8501"], "key_file = \"k\"", "tls.defaults.cert_file is missing"),
-        (
-            &["-dev", "-https-port=1"],
-            "cert_file = \"c\", key_file = \"k\", verify_incoming = true",
-            "ca_file is",
-        ),
+        (&["-dev", "-https-port=1"], "cert_file = \"c\", key_file = \"k\", verify_incoming = true", "ca_file is"),
         (&["-dev"], "tls { defaults { ca_path = \"/ca\" } }", "into one"),
         (
             &["-dev", "-bind=10.0.0.1", "-members=1=10.0.0.1:1,2=10.0.0.2:1"],

@@ -10,8 +10,8 @@ fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
 
 fn build_plan_with(flags: &[&str], extra_args: config::Args) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let raw = crate::tools::etcd::raw_settings::read(&args, &[], |_| unreachable!())
-        .map_err(|exit| format!("{exit:?}"))?;
+    let raw =
+        crate::tools::etcd::raw_settings::read(&args, &[], |_| unreachable!()).map_err(|exit| format!("{exit:?}"))?;
     let (settings, _) = crate::tools::etcd::apply_settings(raw)?;
     settings.into_plan(extra_args, 2)
 }
@@ -105,8 +105,7 @@ fn invalid_or_unsafe_settings_are_rejected_by_name() {
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
     assert!(build_plan(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(), "nothing was asked for");
-    let tls =
-        ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
+    let tls = ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
     let files = ["--peer-cert-file=c", "--peer-key-file=k"];
     assert!(build_plan(&[tls, files].concat()).err().unwrap().contains("--peer-trusted-ca-file is missing"));
     // Flags that restrict access are never ignored.
@@ -114,33 +113,25 @@ fn invalid_or_unsafe_settings_are_rejected_by_name() {
         (&["--peer-auto-tls", "--peer-cert-allowed-cn=a"][..], "--peer-trusted-ca-file"),
         (&["--peer-auto-tls", "--peer-client-cert-auth"], "--peer-trusted-ca-file"),
     ] {
-        let error = build_plan(&[&tls[..], extra_args].concat())
-            .err()
-            .unwrap_or_else(|| panic!("{extra_args:?} was taken"));
+        let error =
+            build_plan(&[&tls[..], extra_args].concat()).err().unwrap_or_else(|| panic!("{extra_args:?} was taken"));
         assert!(error.contains(expected), "{extra_args:?}: {error}");
     }
-    let conflicting =
-        ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
-    assert!(
-        build_plan(&[&tls[..], &files, &conflicting].concat()).err().unwrap().contains("exclude each other")
-    );
+    let conflicting = ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
+    assert!(build_plan(&[&tls[..], &files, &conflicting].concat()).err().unwrap().contains("exclude each other"));
 }
 
 #[test]
 fn certificates_are_restricted_by_name_or_generated() {
-    let tls =
-        ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
+    let tls = ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
     let files = ["--peer-cert-file=c", "--peer-key-file=k", "--peer-trusted-ca-file=a", "--peer-crl-file=l"];
-    let plan =
-        build_plan(&[&tls[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
+    let plan = build_plan(&[&tls[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
     let peers = plan.config.host_tls.unwrap().peers.unwrap();
     assert_eq!(peers.allowed_names, AllowedNames::CommonNames(vec!["x".into(), "y".into()]));
     assert!(peers.crl.is_some() && plan.certs_to_generate.is_empty(), "explicit files take precedence");
 
-    let plan = build_plan(
-        &[&tls[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat(),
-    )
-    .unwrap();
+    let plan = build_plan(&[&tls[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat())
+        .unwrap();
     let [(paths, hosts, 3)] = &plan.certs_to_generate[..] else { panic!("{:?}", plan.certs_to_generate) };
     assert_eq!((paths.cert.to_str(), &paths.ca), (Some("d/fixtures/peer/cert.pem"), &None));
     assert_eq!(hosts[..], ["127.0.0.1", "localhost"]);
@@ -148,15 +139,13 @@ fn certificates_are_restricted_by_name_or_generated() {
 
 #[test]
 fn key_limits_match_etcd() {
-    let policy_for =
-        |flags: &[&str]| build_plan(flags).map(|plan| plan.config.doors.etcd.storage_policy.unwrap());
+    let policy_for = |flags: &[&str]| build_plan(flags).map(|plan| plan.config.doors.etcd.storage_policy.unwrap());
     let defaults = StoragePolicy { quota: 2 << 30, retention: Retention::All, member: 0 };
     assert_eq!(policy_for(&[]), Ok(defaults));
     assert_eq!(policy_for(&["--quota-backend-bytes=0"]), Ok(defaults));
     assert_eq!(policy_for(&["--quota-backend-bytes=-1"]), Ok(StoragePolicy { quota: 0, ..defaults }));
     let retention_for = |retention: &str, mode: &str| {
-        let flags =
-            [format!("--auto-compaction-retention={retention}"), format!("--auto-compaction-mode={mode}")];
+        let flags = [format!("--auto-compaction-retention={retention}"), format!("--auto-compaction-mode={mode}")];
         policy_for(&flags.each_ref().map(String::as_str)).map(|policy| policy.retention)
     };
     assert_eq!(retention_for("1", "periodic"), Ok(Retention::Period(3_600_000_000_000)));

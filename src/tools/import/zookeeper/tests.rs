@@ -99,18 +99,13 @@ fn an_older_snapshot_plus_its_log_gives_the_same_tree() {
     let (newest, _) = import_dir(&fixture_dir()).unwrap();
     for snapshot_count in [2, 1] {
         let dir = copy_fixtures();
-        for (_, path) in
-            files_by_zxid(&dir.path().join("version-2"), "snapshot.").unwrap().split_off(snapshot_count)
-        {
+        for (_, path) in files_by_zxid(&dir.path().join("version-2"), "snapshot.").unwrap().split_off(snapshot_count) {
             std::fs::remove_file(path).unwrap();
         }
         let (state, warnings) = import_dir(dir.path()).unwrap();
         assert_eq!((warnings, state.digest_matches()), (vec![], Some(true)), "{snapshot_count} snapshots");
         assert!(state.applied_txns > 0);
-        assert_eq!(
-            (&state.nodes, &state.sessions, state.zxid),
-            (&newest.nodes, &newest.sessions, newest.zxid)
-        );
+        assert_eq!((&state.nodes, &state.sessions, state.zxid), (&newest.nodes, &newest.sessions, newest.zxid));
     }
 }
 
@@ -160,10 +155,7 @@ fn damaged_input_is_rejected_with_file_and_offset() {
         assert_rejected("snapshot.f", &|bytes| bytes[offset] ^= 0x10, &["offset"]);
     }
     let (zxid, warnings) = import_corrupted("snapshot.f", &|bytes| bytes.truncate(900)).unwrap();
-    assert!(
-        zxid == 0x21 && warnings[0].contains("was not finished"),
-        "the one before and the log say the same"
-    );
+    assert!(zxid == 0x21 && warnings[0].contains("was not finished"), "the one before and the log say the same");
 
     let entry_start = 16 + 12;
     assert_rejected("log.11", &|bytes| bytes[entry_start + 30] ^= 1, &["offset 16", "checksum"]);
@@ -184,12 +176,8 @@ fn damaged_input_is_rejected_with_file_and_offset() {
     // A missing file is an error, too.
     std::fs::remove_file(version_dir.join("log.1")).unwrap();
     assert!(import_dir(dir.path()).map(drop).unwrap_err().contains("--allow-gaps"));
-    assert!(
-        read(&version_dir, &version_dir, Overrides { allow_gaps: true, ..Overrides::default() }, drop)
-            .is_ok()
-    );
-    std::fs::write(version_dir.join("snapshot.3"), std::fs::read(version_dir.join("snapshot.0")).unwrap())
-        .unwrap();
+    assert!(read(&version_dir, &version_dir, Overrides { allow_gaps: true, ..Overrides::default() }, drop).is_ok());
+    std::fs::write(version_dir.join("snapshot.3"), std::fs::read(version_dir.join("snapshot.0")).unwrap()).unwrap();
     let error = import_dir(dir.path()).map(drop).unwrap_err();
     assert!(error.contains("the transactions in between are missing"), "{error}");
     let empty_dir = tempfile::tempdir().unwrap();

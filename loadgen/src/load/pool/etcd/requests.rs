@@ -131,8 +131,7 @@ impl EtcdClient {
 pub(super) fn parse_event(event: &[u8]) -> (u64, u64, bool) {
     let record = bytes_field(event, 2);
     let digits = bytes_field(record, 1).rsplit(|byte| !byte.is_ascii_digit()).next().unwrap_or_default();
-    let number =
-        digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
+    let number = digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
     let is_deleted = fields(event).any(|field| field == (1, Value::Varint(1)));
     (number, number_in(record, 3), is_deleted)
 }

@@ -23,8 +23,7 @@ fn trailers(stream: u32) -> Vec<u8> {
 
 #[test]
 fn failed_cas_returns_the_current_revision() {
-    let mut etcd =
-        EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
+    let mut etcd = EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
     let (mut out, mut events) = (Vec::new(), Vec::new());
     etcd.handshake(&mut out);
     etcd.encode(Request::CompareAndSwap { key: "k", revision: 7, is_put: true }, 1, &mut out);
@@ -34,20 +33,15 @@ fn failed_cas_returns_the_current_revision() {
     let succeeded = [0x0a, 2, 0x18, 21, 0x10, 1];
     let input = [message(1, &failed), trailers(1), message(3, &succeeded), trailers(3)].concat();
     etcd.decode(&input, &mut out, &mut events).expect("valid");
-    let expected = [
-        Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 },
-        Event::Done { tag: 2, code: 0, value: 21 },
-    ];
+    let expected =
+        [Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 }, Event::Done { tag: 2, code: 0, value: 21 }];
     assert_eq!(events, expected);
 }
 
 #[test]
 fn responses_are_matched_by_stream_id() {
-    let mut etcd = EtcdClient::new(&ClientSettings {
-        value: b"v".to_vec(),
-        session_ms: 9000,
-        access: Default::default(),
-    });
+    let mut etcd =
+        EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9000, access: Default::default() });
     let (mut out, mut events) = (Vec::new(), Vec::new());
     let decode = |etcd: &mut EtcdClient, input: Vec<Vec<u8>>, events: &mut Vec<Event>| {
         let mut out = Vec::new();
@@ -82,8 +76,7 @@ fn responses_are_matched_by_stream_id() {
     assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), renewed, done(5, 0), done(6, 0)]);
     events.clear();
     // Each watch reports its events. The first watch is then cancelled, and its later events are ignored.
-    let frames =
-        vec![message(9, &[0x5a, 0]), message(9, &[0x5a, 0]), message(9, &[0x10, 1, 0x5a, 0, 0x5a, 0])];
+    let frames = vec![message(9, &[0x5a, 0]), message(9, &[0x5a, 0]), message(9, &[0x10, 1, 0x5a, 0, 0x5a, 0])];
     let out = decode(&mut etcd, frames, &mut events);
     assert_eq!(events, [Event::WatchFired; 3]);
     assert!(out.ends_with(&[0, 0, 0, 0, 4, 0x12, 2, 0x08, 0]), "{out:?}");
@@ -91,8 +84,7 @@ fn responses_are_matched_by_stream_id() {
 
 #[test]
 fn a_watch_event_reports_the_key_number_and_revision() {
-    let mut etcd =
-        EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
+    let mut etcd = EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
     let (mut out, mut events) = (Vec::new(), Vec::new());
     etcd.handshake(&mut out);
     etcd.encode(Request::Etcd(EtcdRequest::WatchFrom { prefix: "a", revision: 7 }), 1, &mut out);
@@ -103,43 +95,28 @@ fn a_watch_event_reports_the_key_number_and_revision() {
     let delete = b"\x5a\x0b\x08\x01\x12\x07\x0a\x03a/3\x18\x16";
     let input = [message(1, &created), message(1, &[&put[..], delete].concat())].concat();
     etcd.decode(&input, &mut out, &mut events).expect("valid");
-    let changed =
-        |number, revision, is_deleted| Event::KeyChanged { key_number: number, revision, is_deleted };
-    assert_eq!(
-        events,
-        [Event::Done { tag: 1, code: 0, value: 20 }, changed(12, 21, false), changed(3, 22, true)]
-    );
+    let changed = |number, revision, is_deleted| Event::KeyChanged { key_number: number, revision, is_deleted };
+    assert_eq!(events, [Event::Done { tag: 1, code: 0, value: 20 }, changed(12, 21, false), changed(3, 22, true)]);
     // A cancellation by the server is an error, because the client would miss later events.
     assert!(etcd.decode(&message(1, &[0x20, 1]), &mut out, &mut events).is_err());
 }
 
 #[test]
 fn lists_count_all_records_and_pages_share_a_revision() {
-    let mut etcd =
-        EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
+    let mut etcd = EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
     let (mut out, mut events) = (Vec::new(), Vec::new());
     etcd.handshake(&mut out);
     etcd.encode(Request::Etcd(EtcdRequest::ListStream("a")), 1, &mut out);
-    let page =
-        |is_first| Request::Etcd(EtcdRequest::ListPage { prefix: "a", start: "a/1", limit: 2, is_first });
+    let page = |is_first| Request::Etcd(EtcdRequest::ListPage { prefix: "a", start: "a/1", limit: 2, is_first });
     etcd.encode(page(true), 2, &mut out);
     let two_records = [0x0a, 4, 0x12, 0, 0x12, 0];
     let first_page = [0x0a, 2, 0x18, 20, 0x12, 0]; // A header with revision 20, and one record.
-    let input = [
-        message(1, &two_records),
-        message(1, &two_records),
-        trailers(1),
-        message(3, &first_page),
-        trailers(3),
-    ]
-    .concat();
+    let input = [message(1, &two_records), message(1, &two_records), trailers(1), message(3, &first_page), trailers(3)]
+        .concat();
     // The input arrives in two pieces.
     let consumed = etcd.decode(&input[..30], &mut out, &mut events).expect("valid");
     etcd.decode(&input[consumed..], &mut out, &mut events).expect("valid");
-    assert_eq!(
-        events,
-        [Event::Done { tag: 1, code: 0, value: 4 }, Event::Done { tag: 2, code: 0, value: 1 }]
-    );
+    assert_eq!(events, [Event::Done { tag: 1, code: 0, value: 4 }, Event::Done { tag: 2, code: 0, value: 1 }]);
     etcd.encode(page(false), 3, &mut out);
     assert!(out.ends_with(b"\x0a\x03a/1\x12\x02a0\x18\x02\x20\x14"), "{out:?}");
 }

@@ -23,8 +23,7 @@ pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;--ru
 
 /// These colours are readable on both light and dark backgrounds.
 const QUORATE_COLOURS: [&str; 4] = ["#2f81f7", "#2da44e", "#7d8590", "#17a2b8"];
-const PEER_COLOURS: [(&str, &str); 3] =
-    [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
+const PEER_COLOURS: [(&str, &str); 3] = [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
 const OTHER_COLOURS: [&str; 4] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f"];
 
 /// The warning flags and their meanings. `e` and `n` occur only in state-size charts, and the rest come from
@@ -89,10 +88,7 @@ impl Figure {
 
     /// Renders the chart as a standalone SVG file.
     pub fn standalone_svg(&self) -> String {
-        self.render(
-            " xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"",
-            &format!("<style>{STYLE}</style>\n"),
-        )
+        self.render(" xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"", &format!("<style>{STYLE}</style>\n"))
     }
 
     fn render(&self, attributes: &str, style: &str) -> String {
@@ -113,19 +109,11 @@ impl Figure {
 }
 
 /// Draws word-wrapped text, because SVG does not wrap lines itself. Advances `top` past the text.
-fn draw_paragraph(
-    text: &str,
-    class: &str,
-    (line_chars, line_height): (usize, f64),
-    top: &mut f64,
-    svg: &mut String,
-) {
+fn draw_paragraph(text: &str, class: &str, (line_chars, line_height): (usize, f64), top: &mut f64, svg: &mut String) {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < line_chars => {
-                *line += &format!(" {word}")
-            }
+            Some(line) if line.chars().count() + word.chars().count() < line_chars => *line += &format!(" {word}"),
             _ => lines.push(word.into()),
         }
     }
@@ -148,8 +136,7 @@ pub fn provenance(folder: &str, commits: &[&str], env: &Value) -> String {
 
 /// Appends the warning flags, if any, to `name` in brackets.
 pub fn with_flags(name: &str, flags: &str) -> String {
-    let known_flags: String =
-        FLAGS.iter().map(|(flag, _)| *flag).filter(|flag| flags.contains(*flag)).collect();
+    let known_flags: String = FLAGS.iter().map(|(flag, _)| *flag).filter(|flag| flags.contains(*flag)).collect();
     if known_flags.is_empty() { name.into() } else { format!("{name} [{known_flags}]") }
 }
 
@@ -166,9 +153,8 @@ pub fn style(systems: &[String], system: &str) -> (&'static str, LineStyle) {
         return (*colour, LineStyle::Dashed);
     }
     let is_quorate = |name: &str| name.starts_with("quorate");
-    let is_same_group = |name: &&String| {
-        is_quorate(name) == is_quorate(system) && PEER_COLOURS.iter().all(|(peer, _)| peer != name)
-    };
+    let is_same_group =
+        |name: &&String| is_quorate(name) == is_quorate(system) && PEER_COLOURS.iter().all(|(peer, _)| peer != name);
     let index = systems.iter().filter(is_same_group).position(|name| name == system).unwrap_or(0);
     if is_quorate(system) {
         (QUORATE_COLOURS[index % QUORATE_COLOURS.len()], LineStyle::Solid)
@@ -209,10 +195,7 @@ pub fn dot_plot(name: &str, rows: &[DotRow]) -> Option<Drawing> {
             // The dots descend in the order of the runs, which keeps equal values apart.
             let y = top + 4.0 + (run as f64 + 0.5) / row.values.len() as f64 * (BAND_HEIGHT - 8.0);
             let (cx, colour) = (x.position(*value), row.colour);
-            let _ = writeln!(
-                body,
-                "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>"
-            );
+            let _ = writeln!(body, "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>");
         }
     }
     x.draw_horizontal(name, &[], (bottom, bottom), &mut body);

@@ -49,12 +49,10 @@ pub fn raw_path(section: &Section, file: &str) -> String {
 
 /// Returns the file name and HTML of each page. A topic without charts has no page.
 pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
-    let featured: Vec<_> =
-        Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
+    let featured: Vec<_> = Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
     let mut menu = vec![("index", "Overview")];
     menu.extend(featured.iter().map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)));
-    let mut pages =
-        vec![render_page("index", "Measurements", INTRO, &menu, &render_overview(sections, &featured))];
+    let mut pages = vec![render_page("index", "Measurements", INTRO, &menu, &render_overview(sections, &featured))];
     for topic in featured.iter().map(|(_, figure)| figure.topic) {
         let (_, heading, description) = topic_texts(topic);
         pages.push(render_page(topic.slug(), heading, description, &menu, &render_folders(sections, topic)));
@@ -62,18 +60,9 @@ pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
     pages
 }
 
-fn render_page(
-    slug: &str,
-    heading: &str,
-    description: &str,
-    menu: &[(&str, &str)],
-    main: &str,
-) -> (String, String) {
+fn render_page(slug: &str, heading: &str, description: &str, menu: &[(&str, &str)], main: &str) -> (String, String) {
     let link = |(target, label): &(&str, &str)| {
-        format!(
-            "<a href=\"{target}.html\"{}>{label}</a>",
-            if *target == slug { " aria-current=\"page\"" } else { "" }
-        )
+        format!("<a href=\"{target}.html\"{}>{label}</a>", if *target == slug { " aria-current=\"page\"" } else { "" })
     };
     let (menu, charts) = (menu.iter().map(link).collect::<String>(), figure::STYLE);
     let html = format!(
@@ -110,8 +99,7 @@ fn render_folders(sections: &[Section], topic: Topic) -> String {
     let is_short = sections.iter().flat_map(|section| section.figures(topic)).count() <= EXPANDED_MAX;
     let mut html = String::new();
     for section in sections.iter().rev() {
-        let charts: Vec<String> =
-            section.figures(topic).map(|figure| render_chart(section, figure)).collect();
+        let charts: Vec<String> = section.figures(topic).map(|figure| render_chart(section, figure)).collect();
         if charts.is_empty() {
             continue;
         }

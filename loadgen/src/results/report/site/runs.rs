@@ -20,9 +20,7 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
         folder.series.workloads.iter().filter_map(|workload| WorkloadRuns::new(folder, workload)).collect();
     let mut figures = Vec::new();
     for row in &rows {
-        figures.extend(
-            ["write", "read", "job"].into_iter().filter_map(|op_name| charts.latency_chart(row, op_name)),
-        );
+        figures.extend(["write", "read", "job"].into_iter().filter_map(|op_name| charts.latency_chart(row, op_name)));
         figures.extend(charts.failover_chart(row));
     }
     figures.extend(sweeps(&rows).iter().filter_map(|sweep| charts.throughput_chart(sweep)));
@@ -55,8 +53,7 @@ impl<'a> WorkloadRuns<'a> {
     }
 
     fn is_open_loop(&self) -> bool {
-        self.plan_number("rate") > 0.0
-            || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
+        self.plan_number("rate") > 0.0 || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
     }
 }
 
@@ -76,9 +73,7 @@ fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>]) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
         }
     }
     sweeps.retain(|sweep| sweep.len() > 1);
-    sweeps
-        .iter_mut()
-        .for_each(|sweep| sweep.sort_by(|a, b| a.plan_number("conns").total_cmp(&b.plan_number("conns"))));
+    sweeps.iter_mut().for_each(|sweep| sweep.sort_by(|a, b| a.plan_number("conns").total_cmp(&b.plan_number("conns"))));
     sweeps
 }
 
@@ -116,8 +111,7 @@ impl ChartBuilder<'_> {
         }
         let (mut faint, mut bold, mut rows, mut flags) = (Vec::new(), Vec::new(), Vec::new(), String::new());
         for cell in &row.cells {
-            let mut rounds: Vec<_> =
-                cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
+            let mut rounds: Vec<_> = cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
             rounds.retain(|(_, points)| points.len() > 1);
             if rounds.is_empty() {
                 continue;
@@ -126,8 +120,7 @@ impl ChartBuilder<'_> {
             let (name, (colour, line_style)) =
                 (self.system_label(&cell.system, &system_flags), self.style(&cell.system));
             flags += &system_flags;
-            let files =
-                rounds.iter().map(|(run, _)| (run.round.clone(), run.spectrum_path(op_name))).collect();
+            let files = rounds.iter().map(|(run, _)| (run.round.clone(), run.spectrum_path(op_name))).collect();
             let median = |field: &str| {
                 // A job stores its percentiles at the top level of its result. Other workloads store them under "read" and
                 // "write".
@@ -135,16 +128,12 @@ impl ChartBuilder<'_> {
                 Summary::from_values(&cell.metric_values(&field))
                     .map_or("-".into(), |summary| format_number(summary.median / 1e3))
             };
-            rows.push(Row {
-                cells: vec![name.clone(), median("p50_us"), median("p99_us"), median("p999_us")],
-                files,
-            });
+            rows.push(Row { cells: vec![name.clone(), median("p50_us"), median("p99_us"), median("p999_us")], files });
             let p99 = |points: &[(f64, f64)]| percentile(points, 100.0).unwrap_or(0.0);
             rounds.sort_by(|a, b| p99(&a.1).total_cmp(&p99(&b.1)));
             let (_, points) = rounds.remove(rounds.len() / 2);
             bold.push(Line { name, colour, points, line_style });
-            let faint_line =
-                |(_, points)| Line { name: String::new(), colour, points, line_style: LineStyle::Faint };
+            let faint_line = |(_, points)| Line { name: String::new(), colour, points, line_style: LineStyle::Faint };
             faint.extend(rounds.into_iter().map(faint_line));
         }
         if bold.len() < 2 {
@@ -164,9 +153,7 @@ impl ChartBuilder<'_> {
             is_representative: row.is_open_loop() && op_name == "write",
             drawing: figure::draw_curves("percentile", plot::percentile_ticks(), ("ms", Scale::Log), faint)?,
             notes: vec![
-                format!(
-                    "Load: {description}. {load} Bold: the round with the median p99. Thin: the other rounds."
-                ),
+                format!("Load: {description}. {load} Bold: the round with the median p99. Thin: the other rounds."),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),
             ],
@@ -178,8 +165,7 @@ impl ChartBuilder<'_> {
     fn throughput_chart(&self, sweep: &[&WorkloadRuns]) -> Option<Figure> {
         let is_pipelined = sweep.iter().any(|row| row.plan_number("depth") > 1.0);
         let tick = |row: &WorkloadRuns| {
-            let (conns, depth) =
-                (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
+            let (conns, depth) = (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
             if is_pipelined { format!("{conns}×{depth}") } else { conns }
         };
         let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
@@ -194,20 +180,12 @@ impl ChartBuilder<'_> {
                 let range = vec![(conns, rate.min), (conns, rate.max)];
                 lines.push(Line { name: String::new(), colour, points: range, line_style: LineStyle::Faint });
                 system_flags += &tables::cell_flags(cell);
-                let cells = vec![
-                    figure::with_flags(system, &tables::cell_flags(cell)),
-                    tick(row),
-                    format_number(rate.median),
-                ];
+                let cells =
+                    vec![figure::with_flags(system, &tables::cell_flags(cell)), tick(row), format_number(rate.median)];
                 rows.push(Row { cells, files: result_files(cell) });
             }
             if !points.is_empty() {
-                lines.push(Line {
-                    name: self.system_label(system, &system_flags),
-                    colour,
-                    points,
-                    line_style,
-                });
+                lines.push(Line { name: self.system_label(system, &system_flags), colour, points, line_style });
             }
             flags += &system_flags;
         }

@@ -40,8 +40,7 @@ impl Point {
     }
 
     fn flags(&self) -> String {
-        let has_entries =
-            |field: &str| self.cell["full"][field].as_array().is_some_and(|list| !list.is_empty());
+        let has_entries = |field: &str| self.cell["full"][field].as_array().is_some_and(|list| !list.is_empty());
         let exceeds = |field: &str, limit: f64| self.metric(field).is_some_and(|value| value > limit);
         let conditions = [
             ('!', has_entries("invalid")),
@@ -76,26 +75,18 @@ pub fn section(path: &Path, read_errors: &mut Vec<String>) -> Option<Section> {
         ("Throughput over the size of the state", "ops_per_s", ("writes a second", Scale::Linear)),
         ("Longest pause over the size of the state", "max_gap_ms", ("ms without a write", Scale::Log)),
     ];
-    let figures =
-        charts.into_iter().filter_map(|(title, field, y)| chart(&points, title, field, y, &provenance));
+    let figures = charts.into_iter().filter_map(|(title, field, y)| chart(&points, title, field, y, &provenance));
     Some(Section {
         figures: figures.collect(),
         name,
         path: path.into(),
         title: "What the size of the state costs".into(),
-        description:
-            "All keys exist before the measurement. A closed loop overwrites keys that it chooses uniformly."
-                .into(),
+        description: "All keys exist before the measurement. A closed loop overwrites keys that it chooses uniformly."
+            .into(),
     })
 }
 
-fn chart(
-    points: &[Point],
-    title: &str,
-    field: &str,
-    y: (&'static str, Scale),
-    provenance: &str,
-) -> Option<Figure> {
+fn chart(points: &[Point], title: &str, field: &str, y: (&'static str, Scale), provenance: &str) -> Option<Figure> {
     let mut series: BTreeMap<(&str, &str), Vec<&Point>> = BTreeMap::new();
     for point in points {
         series.entry((point.text("label"), point.text("system"))).or_default().push(point);
@@ -133,9 +124,7 @@ fn chart(
         is_representative: field == "ops_per_s",
         drawing: figure::draw_curves("state, GB", ticks, y, lines)?,
         notes: vec![
-            format!(
-                "Each dot is one run of {length} s at full load. A short run may end before the first snapshot."
-            ),
+            format!("Each dot is one run of {length} s at full load. A short run may end before the first snapshot."),
             figure::flag_legend(&points.iter().map(Point::flags).collect::<String>()),
             provenance.into(),
         ],

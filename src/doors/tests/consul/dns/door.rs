@@ -28,11 +28,7 @@ fn query_bytes(name: &str, rtype: Rtype) -> Vec<u8> {
     question(name, rtype, None).bytes().to_vec()
 }
 
-fn send(
-    world: &mut World,
-    listener: Listener,
-    queries: &[(SocketAddr, Vec<u8>)],
-) -> Vec<(SocketAddr, Vec<u8>)> {
+fn send(world: &mut World, listener: Listener, queries: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, Vec<u8>)> {
     let mut datagrams = Datagrams::default();
     queries.iter().for_each(|(from, bytes)| datagrams.push(*from, |out| out.extend_from_slice(bytes)));
     world.send_datagrams(listener, &datagrams);
@@ -48,20 +44,14 @@ fn code(bytes: &[u8]) -> Rcode {
 fn answers(bytes: &[u8]) -> Vec<String> {
     let message = Message::from_octets(bytes).unwrap();
     let rows = message.answer().unwrap().map(|row| row.unwrap().to_record::<AllRecordData<_, _>>());
-    rows.map(|row| row.unwrap().unwrap())
-        .map(|row| format!("{} {}", row.ttl().as_secs(), row.data()))
-        .collect()
+    rows.map(|row| row.unwrap().unwrap()).map(|row| format!("{} {}", row.ttl().as_secs(), row.data())).collect()
 }
 
 fn register(world: &mut World) {
     let conn = world.connect_to(1, consul::LISTENER);
     for (node, address, service) in [
         ("a", "10.0.0.1", r#"{"Service":"web","Tags":["eu"],"Port":80}"#),
-        (
-            "b",
-            "10.0.0.2",
-            r#"{"Service":"web","Address":"10.1.1.2","Port":81,"Weights":{"Passing":5,"Warning":2}}"#,
-        ),
+        ("b", "10.0.0.2", r#"{"Service":"web","Address":"10.1.1.2","Port":81,"Weights":{"Passing":5,"Warning":2}}"#),
         ("c", "10.0.0.3", r#"{"Service":"web","Port":82}"#),
     ] {
         let status = if node == "c" { "critical" } else { "warning" };
@@ -97,8 +87,7 @@ fn each_datagram_is_answered_to_its_sender() {
     let batch: Vec<_> = (1..100).map(|n| (client(n), query_bytes("web.service.consul", Rtype::A))).collect();
     let responses = send(&mut world, LISTENER, &batch);
     assert!(responses.iter().map(|(to, _)| *to).eq((1..100).map(client)));
-    let first =
-        |first: &str| responses.iter().filter(|(_, response)| answers(response)[0].ends_with(first)).count();
+    let first = |first: &str| responses.iter().filter(|(_, response)| answers(response)[0].ends_with(first)).count();
     assert!(first("10.0.0.1") > 20 && first("10.1.1.2") > 20, "each is the first to some");
 }
 
@@ -108,12 +97,7 @@ fn prepared_queries_are_executed_by_name() {
     register(&mut world);
     let conn = world.connect_to(2, consul::LISTENER);
     for (node, position) in [("a", 9), ("b", 1), ("here", 0)] {
-        http(
-            &mut world,
-            conn,
-            "PUT /v1/catalog/register",
-            &format!(r#"{{"Node":"{node}","Address":"10.0.0.4"}}"#),
-        );
+        http(&mut world, conn, "PUT /v1/catalog/register", &format!(r#"{{"Node":"{node}","Address":"10.0.0.4"}}"#));
         let body = format!(r#"{{"Node":"{node}","Coord":{{"Vec":[{position},0,0,0,0,0,0,0]}}}}"#);
         assert_eq!(http(&mut world, conn, "PUT /v1/coordinate/update", &body).0, 200);
     }
@@ -187,8 +171,7 @@ fn tcp_responses_are_ordered_and_idle_connections_are_closed() {
     let conn = world.connect_to(3, LISTENER);
     let framed = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
     let queries =
-        [framed(query_bytes("web.service.consul", Rtype::A)), framed(query_bytes("b.node.consul", Rtype::A))]
-            .concat();
+        [framed(query_bytes("web.service.consul", Rtype::A)), framed(query_bytes("b.node.consul", Rtype::A))].concat();
     // Send the queries one byte at a time.
     queries.iter().for_each(|byte| world.send_bytes(conn, &[*byte]));
     world.run_until_idle();
@@ -241,10 +224,7 @@ fn recursive_lookups_are_limited_in_number_and_time() {
     let queries: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), external_query.clone())).collect();
     let mut failed = send(&mut world, LISTENER, &queries);
     let forwarded = failed.extract_if(.., |(to, _)| to.port() == 53);
-    assert!(
-        forwarded.map(|(to, _)| to.to_string()).all(|to| to == "192.0.2.2:53"),
-        "the one that has answered"
-    );
+    assert!(forwarded.map(|(to, _)| to.to_string()).all(|to| to == "192.0.2.2:53"), "the one that has answered");
     assert_eq!(failed.len(), 76, "as many are too many");
     for _ in 0..2 {
         world.now.0 += 2_000_000_000;
@@ -292,10 +272,7 @@ fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     let is_truncated = |bytes: &Vec<u8>| Message::from_octets(bytes).unwrap().header().tc();
     let truncated: Vec<_> = responses.iter().filter(|(_, bytes)| is_truncated(bytes)).collect();
     assert_eq!((responses.len(), truncated.len()), (RATE_LIMIT + 10, 10));
-    assert!(
-        truncated.iter().all(|(_, bytes)| bytes.len() == queries[0].1.len()),
-        "no longer than the question"
-    );
+    assert!(truncated.iter().all(|(_, bytes)| bytes.len() == queries[0].1.len()), "no longer than the question");
 }
 
 /// The order of answers reveals the state of the generator that shuffles them.

@@ -87,10 +87,7 @@ fn the_client_subnet_option_is_echoed_once() {
     };
     let response = echo_for(&subnet.repeat(300)).unwrap();
     assert_eq!(response[9..], [0, 11, 0, 8, 0, 7, 0, 1, 24, 0, 10, 0, 1]);
-    assert!(
-        echo_for(&[0, 8, 0, 3, 0, 1, 24]).is_err()
-            && echo_for(&[&[0, 8, 0, 21][..], &[1; 21]].concat()).is_err()
-    );
+    assert!(echo_for(&[0, 8, 0, 3, 0, 1, 24]).is_err() && echo_for(&[&[0, 8, 0, 21][..], &[1; 21]].concat()).is_err());
 }
 
 #[test]

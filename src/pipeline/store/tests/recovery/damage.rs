@@ -23,8 +23,7 @@ pub(super) fn flip_every_byte() {
     for (&file, bytes) in &disk.files {
         for offset in 0..bytes.len() {
             corrupted.files.get_mut(&file).unwrap()[offset] ^= 0x20;
-            unknown_count +=
-                assert_no_silent_loss(&mut corrupted, &params, &batches, &format!("{file} byte {offset}"));
+            unknown_count += assert_no_silent_loss(&mut corrupted, &params, &batches, &format!("{file} byte {offset}"));
             corrupted.files.get_mut(&file).unwrap()[offset] ^= 0x20;
         }
     }
@@ -48,11 +47,7 @@ pub(super) fn flip_every_byte_single_node() {
                 Ok(recovered) => {
                     assert_eq!(recovered.log.last_index(), Index(4), "{file} byte {offset}");
                     assert!(
-                        recovered
-                            .log
-                            .slots()
-                            .zip(&batches)
-                            .all(|(slot, batch)| slot.header == Some(*batch.header()))
+                        recovered.log.slots().zip(&batches).all(|(slot, batch)| slot.header == Some(*batch.header()))
                     );
                 }
                 Err(OpenError::BatchLost { .. }) => rejections += 1,
@@ -74,10 +69,7 @@ fn short_or_missing_file_is_reported() {
             truncated_disk.files.get_mut(&file).unwrap().truncate(len);
             let expected_len = bytes.len() as u64;
             let expected = OpenError::Truncated { file, actual: len as u64, expected: expected_len };
-            assert_eq!(
-                examine(&mut truncated_disk, &params, ExpectedOwner::default()).unwrap_err(),
-                expected
-            );
+            assert_eq!(examine(&mut truncated_disk, &params, ExpectedOwner::default()).unwrap_err(), expected);
         }
         let mut incomplete_disk = disk.clone();
         incomplete_disk.files.remove(&file);
@@ -114,8 +106,7 @@ pub(super) fn damage_one_copy_each(seeds: u64) {
         let params = Params::tiny();
         let bytes = rng.between(100, 9000) as usize;
         let (mut disk, batches) = durable_log(3, &params, 20, bytes);
-        let locations: Vec<_> =
-            batches.iter().map(|batch| locate_batch(&mut disk, &params, batch.index())).collect();
+        let locations: Vec<_> = batches.iter().map(|batch| locate_batch(&mut disk, &params, batch.index())).collect();
         let mut corrupt_bodies = 0;
         for location in &locations {
             let disk_before = disk.clone();
@@ -134,10 +125,7 @@ pub(super) fn damage_one_copy_each(seeds: u64) {
                 corrupt_page(&mut disk, location.file, offset, &mut rng);
             }
         }
-        assert_eq!(
-            assert_no_silent_loss(&mut disk, &params, &batches, &format!("seed {seed}")),
-            corrupt_bodies
-        );
+        assert_eq!(assert_no_silent_loss(&mut disk, &params, &batches, &format!("seed {seed}")), corrupt_bodies);
         let (mut harness, report) = Harness::open(disk, &params);
         let mut missing = harness.find_damage();
         assert!(report.unknown_slots.iter().all(|index| missing.contains(index)), "seed {seed}");
