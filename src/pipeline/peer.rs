@@ -34,7 +34,7 @@ pub use queries::{AdminQuery, CHALLENGE_PREFIX, Mailbox, PeerQuery, decode_respo
 use quorate_base::ports::{CloseReason, NameResolver, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
 use quorate_observe::{Audit, Throttle};
-use quorate_replica::{Hello, KeyReport, Msg, PeerState};
+use quorate_replica::{KeyReport, Msg, PeerState};
 pub use secrets::Secrets;
 
 use crate::channel::{self, Rx, Tx};
@@ -282,12 +282,14 @@ impl Peers {
                 let known_sender = inbound.sender;
                 known_sender
                     .inspect(|from| self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64));
-                match self.process_bytes(&mut inbound, bytes) {
+                let result = self.process_bytes(&mut inbound, bytes);
+                // The replica now uses the key of this hello. So older connections must close, even if a message after it is invalid.
+                if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
+                    self.unauthenticated.remove(*conn);
+                    self.close_older_connections(from, net);
+                }
+                match result {
                     Ok(()) => {
-                        if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
-                            self.unauthenticated.remove(*conn);
-                            self.close_older_connections(from, net);
-                        }
                         inbound.flush_reply(*conn, net);
                         let admin_query = inbound.admin_query.take();
                         let is_non_member = inbound.sender.is_some_and(|from| self.is_non_member(from));
@@ -356,35 +358,6 @@ impl Peers {
 
     fn is_latest_dial(&self, id: NodeId, token: u64) -> bool {
         matches!(self.links[&id].state, LinkState::Dialling { last_token, .. } if last_token == token)
-    }
-
-    fn on_dialled(&mut self, now: Nanos, id: NodeId, conn: ConnId, net: &mut impl Net) {
-        self.connection_count += 1;
-        let hello = self.auth.sign_hello(Hello {
-            cluster: self.cluster,
-            from: self.member_id,
-            to: id,
-            peer_state: self.peer_state,
-            connection_seq: self.connection_count,
-            address: self.address.or(self.listen_addr),
-            nonce: None,
-            signature: None,
-        });
-        let link = self.links.get_mut(&id).expect("found by its token");
-        link.state = LinkState::Up(conn);
-        link.outbox.clear();
-        (link.in_flight, link.has_sent_address) = (true, self.address.is_some());
-        let mut buffer = std::mem::take(&mut link.spare_buffer);
-        buffer.clear();
-        hello.encode(&mut buffer);
-        net.send(conn, buffer);
-        if let Some(secrets) = &self.auth.secrets {
-            let timeout = if secrets.is_optional { OPTIONAL_AUTH_TIMEOUT } else { AUTH_TIMEOUT };
-            link.state = LinkState::Authenticating { conn, deadline: now.plus(timeout) };
-            link.handshake = Some((hello, Vec::new()));
-        } else {
-            self.activate_link(id, conn, Vec::new());
-        }
     }
 
     /// Marks the link as up. `initial_bytes` is sent before any message.

@@ -81,6 +81,9 @@ impl Replica {
             }
             KeyReport::Trusted { address, key, members } => {
                 let has_keys = (!members.members().is_empty()).then(|| members.has_keys());
+                if (claims.cluster_has_keys, has_keys) == (Some(false), Some(true)) {
+                    claims.leader = None; // This leader was accepted without a check.
+                }
                 claims.cluster_has_keys = claims.cluster_has_keys.max(has_keys);
                 claims.trusted_reports.retain(|(old, ..)| *old != address);
                 claims.trusted_reports.push((address, now, key, members));
@@ -140,6 +143,9 @@ impl Replica {
     /// Checks the key of a sender that this log names, or of any sender while this node joins. The error is for the operator.
     pub(super) fn check_key(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> Result<(), &'static str> {
         if !self.verifies_keys() {
+            if self.is_joining() {
+                self.query_membership(now); // The first report may have come from a node that does not have the keys yet.
+            }
             return Ok(());
         }
         if self.is_joining() {
@@ -257,7 +263,7 @@ impl Replica {
             let retry_at = now.plus(self.options.timing.heartbeat);
             self.admission.claims.query = Some(MembershipQuery { started_at, retry_at });
             (0..self.peers.len()).for_each(|index| self.send(self.peers[index].id, Msg::MembershipRequest));
-            if self.verifies_keys() {
+            if self.verifies_keys() || self.is_joining() {
                 let members = self.members_without_keys().filter(|_| !self.is_joining());
                 let members = members.map(|member| (member.id, member.address.clone())).collect();
                 self.effects.push(Effect::LookUpKeys { members });

@@ -49,6 +49,7 @@ prepare() {
   set -- $settings --data $volume/data.new --cluster "$cluster"
   for founder in $(seq "$founders"); do set -- "$@" --members "$founder=$(host "$founder"):$PEER_PORT"; done
   if [ "$founders" = 0 ]; then
+    touch $volume/joining
     quorate format --join "$@" >/dev/null
     say "node $node joins cluster $cluster with a new data directory"
   elif [ -n "${SNAPSHOT:-}" ]; then
@@ -104,7 +105,7 @@ protect() {
 settle() {
   until advance; do sleep 1; done
   say "node $node is a voter"
-  rm -rf $volume/data.removed
+  rm -rf $volume/data.removed $volume/joining
   [ -z "${ROOT_PASSWORD:-}" ] || until protect >/dev/null; do sleep 1; done
 }
 
@@ -115,8 +116,10 @@ fi
 [ -d $volume/data ] || prepare
 rm -f $volume/ticket
 sync $volume
+# The other pods confirm the members' keys to a joining node. Release 0.3.0 does not have this flag.
+if [ -e $volume/joining ] && quorate serve --trusted-peers x:1 --help >/dev/null 2>&1; then
+  for peer in $(seq "$(replicas)"); do settings="$settings --trusted-peers $(host "$peer"):$PEER_PORT"; done
+fi
 settle &
-# The other pods confirm the keys of members that this node does not know.
-for peer in $(seq "$(replicas)"); do settings="$settings --trusted-peers $(host "$peer"):$PEER_PORT"; done
 # The server becomes process 1 and receives the kubelet's TERM. A leader then hands over before it stops.
 exec quorate serve $settings --data $volume/data

@@ -25,7 +25,7 @@ use ring::hmac;
 
 use super::dir_key::{DirKey, verify_signature};
 use super::secrets::Secrets;
-use crate::peer::{Inbound, Peers};
+use crate::peer::{AUTH_TIMEOUT, Inbound, LinkState, OPTIONAL_AUTH_TIMEOUT, Peers};
 
 pub type Nonce = [u8; 32];
 
@@ -34,6 +34,9 @@ pub(super) const RESPONSE_MAGIC: &[u8; 8] = b"quorate!";
 /// The callee's nonce begins with this and its id, so its proof cannot be relayed as that of another node. In release 0.3.0, the
 /// whole nonce is random.
 const CALLEE_MAGIC: &[u8; 7] = b"callee:";
+/// The caller's nonce begins with this and a part of a fingerprint if only the node with that key may accept the hello.
+const RECIPIENT_MAGIC: &[u8; 6] = b"tokey:";
+const RECIPIENT_LEN: usize = 12;
 /// `magic u64 | nonce 32 | proof 32`
 const CHALLENGE_LEN: usize = 72;
 /// `magic u64 | proof 32`, then `signature 64` if the hello had one.
@@ -49,6 +52,10 @@ pub struct Authenticator {
     pub key: Option<Arc<DirKey>>,
     nonce_key: hmac::Key,
     nonce_count: u64,
+}
+
+fn recipient_prefix(key: Option<Fingerprint>) -> Vec<u8> {
+    [RECIPIENT_MAGIC, &key.map_or([0; 16], |key| key.0)[..RECIPIENT_LEN]].concat()
 }
 
 impl Default for Authenticator {
@@ -80,6 +87,25 @@ impl Authenticator {
     /// Adds the nonce and the signature to a hello.
     pub fn sign_hello(&mut self, mut hello: Hello) -> Hello {
         hello.nonce = self.secrets.is_some().then(|| self.next_nonce());
+        self.add_signature(hello)
+    }
+
+    /// Like `sign_hello`, but only the node with the key `recipient` accepts the hello.
+    ///
+    /// A non-member chooses the id and the address at which this node dials it. It could otherwise relay the handshake to the real
+    /// node with that id, and then send messages in this node's name.
+    pub fn sign_hello_for(&mut self, hello: Hello, recipient: Option<Fingerprint>) -> Hello {
+        let (mut nonce, prefix) = (self.next_nonce(), recipient_prefix(recipient));
+        nonce[..prefix.len()].copy_from_slice(&prefix);
+        self.add_signature(Hello { nonce: Some(nonce), ..hello })
+    }
+
+    fn is_recipient(&self, hello: &Hello) -> bool {
+        let prefix = recipient_prefix(self.key.as_ref().map(|key| key.fingerprint()));
+        hello.nonce.is_none_or(|nonce| !nonce.starts_with(RECIPIENT_MAGIC) || nonce.starts_with(&prefix))
+    }
+
+    fn add_signature(&self, mut hello: Hello) -> Hello {
         hello.signature = self.key.as_ref().map(|key| key.sign("hello", &[&signed_bytes(&hello)]));
         hello
     }
@@ -159,6 +185,40 @@ fn verify_hello(hello: &Hello) -> Result<Option<Fingerprint>, &'static str> {
 }
 
 impl Peers {
+    pub(super) fn on_dialled(&mut self, now: Nanos, id: NodeId, conn: ConnId, net: &mut impl Net) {
+        self.connection_count += 1;
+        let hello = Hello {
+            cluster: self.cluster,
+            from: self.member_id,
+            to: id,
+            peer_state: self.peer_state,
+            connection_seq: self.connection_count,
+            address: self.address.or(self.listen_addr),
+            nonce: None,
+            signature: None,
+        };
+        let link = self.links.get_mut(&id).expect("found by its token");
+        let hello = if link.is_non_member {
+            self.auth.sign_hello_for(hello, link.recipient)
+        } else {
+            self.auth.sign_hello(hello)
+        };
+        link.state = LinkState::Up(conn);
+        link.outbox.clear();
+        (link.in_flight, link.has_sent_address) = (true, self.address.is_some());
+        let mut buffer = std::mem::take(&mut link.spare_buffer);
+        buffer.clear();
+        hello.encode(&mut buffer);
+        net.send(conn, buffer);
+        if let Some(secrets) = &self.auth.secrets {
+            let timeout = if secrets.is_optional { OPTIONAL_AUTH_TIMEOUT } else { AUTH_TIMEOUT };
+            link.state = LinkState::Authenticating { conn, deadline: now.plus(timeout) };
+            link.handshake = Some((hello, Vec::new()));
+        } else {
+            self.activate_link(id, conn, Vec::new());
+        }
+    }
+
     /// Handles bytes received on an outbound link, where the peer only ever sends a challenge. Returns false if `conn` is not a
     /// link.
     pub(super) fn on_challenge_bytes(&mut self, now: Nanos, conn: ConnId, bytes: &[u8], net: &mut impl Net) -> bool {
@@ -205,6 +265,11 @@ impl Peers {
             }
             if hello.to != self.member_id.id {
                 return Err("it expects another node at this address; check the members' addresses");
+            }
+            if !self.auth.is_recipient(&hello) {
+                return Err(
+                    "its hello is meant for a node with another key; check for another process with this node's id",
+                );
             }
             let is_optional = self.auth.secrets.as_ref().is_none_or(|secrets| secrets.is_optional);
             let peer_nonce = match hello.nonce.filter(|_| self.auth.secrets.is_some()) {

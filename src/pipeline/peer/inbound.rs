@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_base::ports::Net;
-use quorate_base::{BootCount, ConnId, Fingerprint, Identity, MEMBERS_MAX, MemberId, Nanos, NodeId};
+use quorate_base::{BootCount, ConnId, Fingerprint, Identity, MemberId, Nanos, NodeId};
 use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
 
 use super::auth::Nonce;
-use super::link::{Link, LinkState};
+use super::link::LinkState;
 use super::queries::{AdminQuery, QueryState};
-use super::{INCARNATIONS_MAX, NON_MEMBER_LINKS_MAX, PeerOut, Peers, members};
+use super::{INCARNATIONS_MAX, PeerOut, Peers, members};
 
 /// A connection that a peer has dialled, and on which it sends.
 #[derive(Debug, Default)]
@@ -127,11 +127,8 @@ impl Peers {
         {
             *dial_at = Nanos(0);
         }
-        if let Some(address) = hello.address
-            && self.links.len() < MEMBERS_MAX + NON_MEMBER_LINKS_MAX
-        {
-            let new_link = || Link { is_non_member: true, ..Link::new(address.to_string(), Nanos(0)) };
-            self.links.entry(hello.from.id).or_insert_with(new_link);
+        if let Some(address) = hello.address {
+            self.link_to_non_member(hello.from.id, address, key);
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use quorate_base::{ConnId, Nanos, host_of};
+use quorate_base::{ConnId, Fingerprint, Nanos, host_of};
 use quorate_replica::{Hello, Msg};
 
 use super::REDIAL_DELAY;
@@ -23,6 +23,8 @@ pub struct Link {
     /// The peer has connected to this node but is not in its configuration. The link exists while that peer is connected. Without
     /// it, a node that missed a membership change could not respond to the new members and would never learn of them.
     pub is_non_member: bool,
+    /// The key of that non-member. See `Authenticator::sign_hello_for`.
+    pub recipient: Option<Fingerprint>,
     /// This node's address has been sent to the other node.
     pub has_sent_address: bool,
     /// During authentication, the hello that was sent and the part of the peer's challenge received so far.
@@ -40,6 +42,7 @@ impl Link {
             spare_buffer: Vec::new(),
             backoff: REDIAL_DELAY,
             is_non_member: false,
+            recipient: None,
             has_sent_address: false,
             handshake: None,
         }

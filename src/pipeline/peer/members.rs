@@ -57,7 +57,12 @@ impl Peers {
                 None if link.is_non_member => {}
                 // A peer that is missing from the local configuration may have a newer log. Keep the link while that peer is
                 // connected.
-                None if has_inbound_from(&self.inbounds, *id) => link.is_non_member = true,
+                None if has_inbound_from(&self.inbounds, *id) => {
+                    let inbound =
+                        self.inbounds.values().find(|inbound| inbound.sender.is_some_and(|sender| sender.id == *id));
+                    link.is_non_member = true;
+                    link.recipient = inbound.and_then(|inbound| inbound.key);
+                }
                 _ => removed.push(*id),
             }
         }
@@ -68,7 +73,11 @@ impl Peers {
         for (id, link) in self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address) {
             if let Some(conn) = link.state.conn() {
                 net.close(conn);
-                *link = Link { is_non_member: link.is_non_member, ..Link::new(std::mem::take(&mut link.address), now) };
+                *link = Link {
+                    is_non_member: link.is_non_member,
+                    recipient: link.recipient,
+                    ..Link::new(std::mem::take(&mut link.address), now)
+                };
                 redialled.push(*id);
             }
         }

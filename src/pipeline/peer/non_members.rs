@@ -2,11 +2,13 @@
 //! anyone with the secret can invent any number of them.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 
 use quorate_base::ports::Net;
-use quorate_base::{MEMBERS_MAX, MemberId};
+use quorate_base::{Fingerprint, MEMBERS_MAX, MemberId, Nanos, NodeId};
 use quorate_replica::{FRAME_MAX, Msg};
 
+use super::link::{Link, LinkState};
 use super::{NON_MEMBER_LINKS_MAX, Peers};
 
 /// All members are guests of a joining node.
@@ -33,6 +35,25 @@ impl NonMemberBudget {
 }
 
 impl Peers {
+    /// Keeps a link to a caller at the address in its hello, unless the configuration has an address for its id.
+    pub(super) fn link_to_non_member(&mut self, id: NodeId, address: SocketAddr, key: Option<Fingerprint>) {
+        let (address, has_capacity) = (address.to_string(), self.links.len() < MEMBERS_MAX + NON_MEMBER_LINKS_MAX);
+        match self.links.get_mut(&id) {
+            Some(link) if link.is_non_member && link.recipient != key => {
+                link.address = address;
+                link.recipient = key;
+                // A pending dial goes to the previous caller, which must not get a hello for this key.
+                if let LinkState::Dialling { .. } = link.state {
+                    link.state = LinkState::Down { dial_at: Nanos(0) };
+                }
+            }
+            None if has_capacity => {
+                self.links.insert(id, Link { is_non_member: true, recipient: key, ..Link::new(address, Nanos(0)) });
+            }
+            _ => {}
+        }
+    }
+
     pub(super) fn is_non_member(&self, node: MemberId) -> bool {
         self.member_list.0.member(node.id).is_none_or(|member| member.incarnation != node.incarnation)
     }

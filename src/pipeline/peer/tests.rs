@@ -2,6 +2,7 @@
 
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{Epoch, Identity, Incarnation, Index, Member, Membership, Role};
+use quorate_replica::Hello;
 
 use super::queries::MEMBERS_QUERY;
 use super::*;
@@ -501,4 +502,37 @@ fn non_members_have_limited_connections_and_memory() {
         }
         assert_eq!((peers.inbounds.len(), net.closed.contains(&conn(2))), (1 + expected_open, false));
     }
+}
+
+/// Node 3 poses as node 1, so that node 2 dials it. It then relays node 2's hello to the real node 1.
+#[test]
+fn a_hello_for_a_non_member_cannot_be_relayed_to_another_node() {
+    for (caller_key, is_accepted) in [(Some(3), false), (None, false), (Some(1), true)] {
+        let (mut leader, _events, mut net) = setup(64);
+        leader.member_id = member_id(2);
+        leader.auth.key = Some(dir_key(2));
+        leader.link_to_non_member(
+            NodeId(1),
+            "127.0.0.1:9".parse().unwrap(),
+            caller_key.map(|id| dir_key(id).fingerprint()),
+        );
+        leader.on_dialled(Nanos(1), NodeId(1), conn(1), &mut net);
+        let (_, hello) = net.sent.pop().unwrap();
+
+        let (mut joiner, _events, mut net) = setup(64);
+        joiner.auth.key = Some(dir_key(1));
+        joiner.accept(&mut net, conn(1));
+        joiner.receive(&mut net, conn(1), &hello);
+        assert_eq!(net.closed.is_empty(), is_accepted, "{caller_key:?}");
+    }
+}
+
+#[test]
+fn a_hello_closes_older_connections_even_if_invalid_bytes_follow() {
+    let (mut peers, _events, mut net) = setup(64);
+    for (slot, suffix) in [(1, Vec::new()), (2, vec![0xee; 16])] {
+        peers.accept(&mut net, conn(slot));
+        peers.receive(&mut net, conn(slot), &[hello(2, slot.into()), suffix].concat());
+    }
+    assert_eq!(net.closed, [conn(1), conn(2)]);
 }
