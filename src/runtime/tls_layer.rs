@@ -29,6 +29,8 @@ const SESSION_BYTES: usize = 12 << 10;
 const SPARE_MAX: usize = 2 << 10;
 /// The most input that rustls buffers.
 const INPUT_MAX: usize = 64 << 10;
+/// A closing connection may finish sending this much output even if the budget has no room.
+const SMALL_OUTPUT_MAX: usize = 16 << 10;
 
 /// Wraps a stage group and adds TLS if keys are configured.
 pub struct TlsLayer<S> {
@@ -83,7 +85,7 @@ struct TlsState {
     audit: Audit,
     /// The memory for clients that the station does not know, and so cannot count.
     budget: Budget,
-    /// So many entries at the front of `due` have no charge that `TlsLayer::charge` could free.
+    /// So many entries at the front of `deadlines` have no charge that `TlsLayer::charge` could free.
     eviction_cursor: usize,
 }
 
@@ -537,7 +539,8 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return self.ports.close(conn) };
         tls_conn.session.send_close_notify();
         tls_conn.flush(self.ports);
-        if tls_conn.is_sending && tls_conn.charge_to(&tls.budget) {
+        let is_small = tls_conn.pending_buffer.as_ref().is_none_or(|buffer| buffer.len() <= SMALL_OUTPUT_MAX);
+        if tls_conn.is_sending && (tls_conn.charge_to(&tls.budget) || is_small) {
             // The socket is closed once the output has been sent or the timeout expires.
             tls_conn.state = ConnState::Closing;
             self.ports.pause(conn, false);

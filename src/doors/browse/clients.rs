@@ -102,13 +102,16 @@ pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key
     if is_key_lock {
         let (prefix, params) =
             ([target, &b"/"[..]].concat(), RangeParams { revision: view.keys.revision(), ..RangeParams::default() });
-        view.keys.scan((&prefix, b"\0"), &params, &mut remaining, |record, _| {
-            let name = record.key.strip_prefix(&prefix[..]);
-            if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
-                queue.push((record.create_revision, record.lease));
-            }
-            name.is_some()
-        });
+        let mut resume_key = Some(prefix.clone());
+        while let Some(start_key) = resume_key.filter(|key| remaining > 0 && key.starts_with(&prefix)) {
+            resume_key = view.keys.scan((&start_key, b"\0"), &params, &mut remaining, |record, _| {
+                let name = record.key.strip_prefix(&prefix[..]);
+                if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
+                    queue.push((record.create_revision, record.lease));
+                }
+                name.is_some()
+            });
+        }
     } else {
         view.tree.children(target, b"", |name, node| {
             let path = [target, &b"/"[..], name].concat();

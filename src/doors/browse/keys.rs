@@ -9,24 +9,21 @@ use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
 /// The maximum number of records that one page may scan, including deleted keys that are not compacted yet.
 const VISITS_MAX: usize = 100_000;
 
+/// The keys with a prefix. Here, the cursor `after` is the first key that the previous page did not cover.
 pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
-    // Start right after the last key of the previous page.
-    let start_key = if after.is_empty() { target.clone() } else { [after, &b"\0"[..]].concat() };
-    let (mut rows, mut last, mut has_more) = (Vec::new(), Vec::new(), false);
+    let start_key = if after.is_empty() { target } else { after };
+    let (mut rows, mut next_key) = (Vec::new(), None);
     let (mut visits, params) = (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
-    let resume_key = keys.scan((&start_key, b"\0"), &params, &mut visits, |record, _| {
-        let has_prefix = record.key.starts_with(target);
-        has_more = has_prefix && rows.len() == ROWS_MAX;
-        if has_prefix && !has_more {
-            rows.push(record_row(record));
-            last = record.key.to_vec();
+    let resume_key = keys.scan((start_key, b"\0"), &params, &mut visits, |record, _| {
+        if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
+            next_key = Some(record.key.to_vec());
+            return false;
         }
-        has_prefix && !has_more
+        rows.push(record_row(record));
+        true
     });
-    if let Some(next) = resume_key {
-        (last, has_more) = (next, true);
-    }
-    let mut page = page_json(rows, &last, has_more);
+    let next_key = next_key.or(resume_key).filter(|key| key.starts_with(target));
+    let mut page = page_json(rows, next_key.as_deref().unwrap_or_default(), next_key.is_some());
     page["revision"] = keys.revision().into();
     page["compacted"] = keys.compacted().into();
     page

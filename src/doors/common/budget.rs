@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Only charges up to this size may use the last eighth of a budget, so large ones cannot block all others.
+/// Only charges up to this size may use the last eighth of a budget, so large ones cannot block all others. A larger
+/// charge may use it while nothing else is charged.
 const SMALL_CHARGE_MAX: usize = 64 << 10;
 
 /// A number of bytes that threads share. A clone refers to the same bytes. The default has no limit.
@@ -46,8 +47,10 @@ impl Charge {
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
         let (Budget { limit, used }, extra_bytes) = (&self.budget, bytes.saturating_sub(self.bytes));
-        let limit = limit - if bytes > SMALL_CHARGE_MAX { limit / 8 } else { 0 };
-        let add = |used: usize| Some(used + extra_bytes).filter(|sum| *sum <= limit);
+        let add = |used: usize| {
+            let reserve = if bytes > SMALL_CHARGE_MAX && used > self.bytes { limit / 8 } else { 0 };
+            Some(used + extra_bytes).filter(|sum| *sum <= limit - reserve)
+        };
         let fits = extra_bytes == 0 || used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
         if fits {
             self.bytes += extra_bytes;

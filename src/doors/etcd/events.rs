@@ -171,6 +171,7 @@ impl Session {
             self.expire_calls(door, cx);
         }
         self.on_tick(door, cx);
+        self.unpark(door, cx); // Parked calls go first, because a scan may use up the turn.
         self.step_next_scan(cx);
         self.flush(door, cx);
         self.set_alarm(cx);
