@@ -34,8 +34,11 @@ fn modules_import_only_lower_layers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut violations = Vec::new();
     for (index, layer) in LAYERS.iter().enumerate() {
+        check_imports(&root.join(format!("{layer}.rs")), index, &mut violations);
         let folder = root.join(layer);
-        check_imports(&if folder.is_dir() { folder } else { root.join(format!("{layer}.rs")) }, index, &mut violations);
+        if folder.is_dir() {
+            check_imports(&folder, index, &mut violations);
+        }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

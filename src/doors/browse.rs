@@ -60,7 +60,7 @@ const EPHEMERAL_PAGES: [&str; 2] = ["sessions", "locks"];
 struct PageQuery {
     /// The item to show, or the prefix of the keys to list.
     target: Vec<u8>,
-    /// The last row of the previous page.
+    /// The `next` cursor of the previous page.
     after: Vec<u8>,
     /// 0 means the current revision.
     revision: u64,

@@ -96,7 +96,7 @@ macro_rules! lanes {
                 }
             }
 
-            pub fn holds_revoked_view(&mut self, session: &mut AnySession, views: &quorate_door::Revoked) -> bool {
+            pub fn holds_revoked_view(&mut self, session: &mut AnySession, views: &quorate_door::RevokedViews) -> bool {
                 match session {
                     $(AnySession::$Door(session) => expect_door(&mut self.$name).holds_revoked_view(session, views),)*
                 }

@@ -59,7 +59,7 @@ impl LatencyTracker {
 
 impl fmt::Debug for LatencyTracker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Spans({} open)", self.in_flight.len())
+        write!(f, "LatencyTracker({} open)", self.in_flight.len())
     }
 }
 

@@ -362,7 +362,7 @@ impl ResultSlot {
 
 impl std::fmt::Debug for ResultSlot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Pickup")
+        f.write_str("ResultSlot")
     }
 }
 

@@ -390,8 +390,8 @@ impl Executor {
                 connection.shutdown(libc::SHUT_RDWR);
                 self.connections.remove(&connection.conn.slot);
                 self.peer_count -= usize::from(connection.is_peer);
-                if let Some(listener_id) = self.evicted.iter().position(|conn| *conn == connection.conn) {
-                    self.evicted.swap_remove(listener_id);
+                if let Some(index) = self.evicted.iter().position(|conn| *conn == connection.conn) {
+                    self.evicted.swap_remove(index);
                 } else if !connection.is_peer {
                     self.clients.remove(connection.conn);
                 }

@@ -393,7 +393,7 @@ mod tests {
             assert_eq!(result.recv_timeout(Duration::from_secs(30)), Err(RecvTimeoutError::Disconnected));
         }
         let output = start_probe(connect(false), 100, None).recv().unwrap();
-        assert!(output.contains("i/o timeout") || output == "Silence", "{output}");
+        assert!(output.contains("i/o timeout") || output == "TimedOut", "{output}");
     }
 
     #[test]

@@ -4,18 +4,20 @@
 //! client's windows is buffered in its stream.
 
 mod memory;
+mod split;
 
 use std::borrow::Cow;
 
 use memory::MemoryMeter;
 pub use memory::MemoryUsage;
 use quorate_base::planted::{self, Bug};
+use split::split_data_frame;
 
 use super::DecodeError;
 use super::hpack::Decoder;
 use super::http2::{
-    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, frame_header, parse_frame, put_frame_header, put_goaway,
-    put_reset, put_settings, put_window_update, setting,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_goaway, put_reset,
+    put_settings, put_window_update, setting,
 };
 
 /// The receive windows of a stream and of the connection.
@@ -582,21 +584,6 @@ impl<C> Server<C> {
     /// Writes the GOAWAY frame for a connection error.
     pub fn send_goaway(&self, error: &ConnectionError, out: &mut Vec<u8>) {
         put_goaway(out, self.last_stream_id, error.code, error.reason.as_bytes());
-    }
-}
-
-/// Splits the DATA frame at `out[start..]` in place into frames of at most `frame_max` bytes.
-fn split_data_frame(out: &mut Vec<u8>, start: usize, frame_max: usize, stream: u32) {
-    let payload_start = start + frame::HEADER_BYTES;
-    let length = out.len() - payload_start;
-    let extra_frames = length.saturating_sub(1) / frame_max;
-    out.resize(out.len() + extra_frames * frame::HEADER_BYTES, 0);
-    // Work backwards, so that no payload is overwritten before it has moved.
-    for index in (0..=extra_frames).rev() {
-        let (from, size) = (payload_start + index * frame_max, frame_max.min(length - index * frame_max));
-        let to = from + index * frame::HEADER_BYTES;
-        out.copy_within(from..from + size, to);
-        out[to - frame::HEADER_BYTES..to].copy_from_slice(&frame_header(size, frame::DATA, 0, stream));
     }
 }
 

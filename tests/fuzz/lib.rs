@@ -1,10 +1,10 @@
 //! The parts that all fuzz targets share.
 
 pub use quorate_harness::fuzz::{Target, cross_over};
-use quorate_harness::heap::Counting;
+use quorate_harness::heap::CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// The CPU time of one execution. libFuzzer's own timeout measures real time, which depends on the machine's load.
 const CPU_SECONDS_MAX: libc::time_t = 20;

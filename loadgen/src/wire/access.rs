@@ -136,6 +136,11 @@ impl TlsConfig {
 /// Omits all secrets, so that they cannot appear in a panic message.
 impl fmt::Debug for SecurityConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Access {{ tls: {}, user: {} }}", self.tls.is_some(), self.user.is_some() || self.token.is_some())
+        write!(
+            f,
+            "SecurityConfig {{ tls: {}, user: {} }}",
+            self.tls.is_some(),
+            self.user.is_some() || self.token.is_some()
+        )
     }
 }

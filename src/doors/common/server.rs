@@ -151,7 +151,7 @@ pub struct NodeMetrics {
 
 impl Debug for NodeMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Counted").finish_non_exhaustive()
+        f.debug_struct("NodeMetrics").finish_non_exhaustive()
     }
 }
 

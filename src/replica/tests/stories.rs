@@ -187,9 +187,9 @@ fn format_message(msg: &Msg) -> String {
     let verdict = |granted: &bool| if *granted { "granted" } else { "rejected" };
     match msg {
         Msg::PreVote { epoch, last_entry } => format!("PreVote epoch={epoch} {}", format_last(last_entry)),
-        Msg::PreVoteResponse { granted, .. } => format!("PreVoted {}", verdict(granted)),
+        Msg::PreVoteResponse { granted, .. } => format!("PreVoteResponse {}", verdict(granted)),
         Msg::Vote(vote) => format!("Vote epoch={} {}", vote.epoch, format_last(&vote.last_entry)),
-        Msg::VoteResponse { epoch, granted, .. } => format!("Voted epoch={epoch} {}", verdict(granted)),
+        Msg::VoteResponse { epoch, granted, .. } => format!("VoteResponse epoch={epoch} {}", verdict(granted)),
         Msg::Append(Append { prev, commit, batches, .. }) => {
             format!(
                 "Append prev={}/{} commit={commit} {}",
@@ -199,15 +199,15 @@ fn format_message(msg: &Msg) -> String {
             )
         }
         Msg::AppendResponse { received, durable, .. } => {
-            format!("Appended received={received} durable={durable}")
+            format!("AppendResponse received={received} durable={durable}")
         }
         Msg::AppendRejected { epoch, hint, hint_epoch, .. } => {
-            format!("Mismatch epoch={epoch} hint={hint_epoch}/{hint}")
+            format!("AppendRejected epoch={epoch} hint={hint_epoch}/{hint}")
         }
         Msg::ReadIndex { id, .. } => format!("ReadIndex read={id}"),
-        Msg::ReadIndexResponse { id, index, .. } => format!("ReadIndexed read={id} index={index}"),
-        Msg::BatchRequest { index } => format!("Ask index={index}"),
-        Msg::BatchResponse { batch } => format!("Have {}", format_batch(batch)),
+        Msg::ReadIndexResponse { id, index, .. } => format!("ReadIndexResponse read={id} index={index}"),
+        Msg::BatchRequest { index } => format!("BatchRequest index={index}"),
+        Msg::BatchResponse { batch } => format!("BatchResponse {}", format_batch(batch)),
         // For other messages, the name of the variant is enough.
         other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
     }

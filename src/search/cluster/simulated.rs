@@ -192,7 +192,7 @@ impl SimCluster {
             stop,
             reload: || (),
             probe: drop,
-            read_file: read_file,
+            read_file,
             forward_budget: Default::default(),
             mover: channels,
         };

@@ -57,7 +57,7 @@ fn provenance(folder: &ResultsFolder) -> String {
 
 fn overview(folders: &[ResultsFolder]) -> String {
     let mut text = "# Results\n\nEach folder holds the raw files of one measurement: `env.json`, `versions.json`, \
-        `commands.sh`, and in `runs.tar.gz` each run's `result.json`, histogram logs (`*.hlog`), percentile spectra \
+        `commands.sh`, and in `runs.tar.gz` each run's `result.json`, percentile spectra \
         (`*.hgrm`) and series. Tables are made from them by `loadgen report --claims results`; a test fails if they \
         differ.\n"
         .to_string();

@@ -136,7 +136,7 @@ impl RangeOptions {
     }
 
     /// Converts the request into a transaction step. A step is never split, and only revision 0 means the newest.
-    pub fn to_txn_step(&self, key: &[u8], end: &[u8]) -> ops::Range {
+    pub fn to_txn_step(self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
         let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.range_params();
         let (key, end, sort) = (key.to_vec(), end.to_vec(), ops::Sort::Key);
