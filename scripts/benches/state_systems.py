@@ -59,7 +59,7 @@ def probe_etcd(address, key):
 def probe_zk(address, key):
     """Opens a session. Then it sends a sync, reads a key and writes it."""
     host, port = address.split(":")
-    # ZooKeeper may accept a connection during its start and never answer on it. So the session waits until the server runs.
+    # ZooKeeper may accept a connection during its start and never respond on it. So the session waits until the server runs.
     with socket.create_connection((host, int(port)), 0.2) as link, link.makefile("rb") as answer:
         link.sendall(b"srvr")
         if b"Mode:" not in answer.read():

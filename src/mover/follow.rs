@@ -78,7 +78,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
     let mut position = (revision, shared.move_state().partial_changes);
     shared.leader.borrow_mut().resume_revision = revision + u64::from(position.1 > 0);
     let (call, applied_changes) = (shared.watch(member, (&[0], &[0]), revision + 1), position.1);
-    // `next` is the expected position of the next event: its revision and its index within that revision.
+    // `next_position` identifies the next expected event: its revision and its index within that revision.
     let (mut batch, mut next_position, mut complete_revision) = (ChangeBatcher::default(), (revision + 1, 0), revision);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
         let position = std::mem::replace(&mut position, (complete_revision, partial_changes));

@@ -71,7 +71,7 @@ impl MemoryAccount {
         }
     }
 
-    /// What the connections of a lane may always hold. All lanes and the two budgets share three quarters of the limit.
+    /// The bytes that an edge's connections may always hold. All edges and the two budgets share three quarters of the limit.
     pub(crate) fn guaranteed_bytes(&self) -> usize {
         (self.limit / 4 * 3 - self.forward_budget.used() - self.handshake_budget.used()) / self.edges.len()
     }

@@ -72,7 +72,7 @@ pub enum EdgeOut {
     ReadsFailed(Vec<u64>),
     /// The (realm, id) of sessions or leases that received a keep-alive but no longer exist.
     Expired(Vec<(u8, u64)>),
-    /// Memory is short, and these pictures keep too much of it.
+    /// Memory is short, and these read views keep too much of it.
     Revoked(Arc<quorate_doors::RevokedViews>),
     /// The result of a client's `MemberChange`.
     MemberChangeResult {

@@ -61,7 +61,7 @@ pub enum PeerIn {
         member_list: MemberList,
         keys: Vec<(MemberId, Fingerprint)>,
     },
-    /// Ask the nodes at these members' addresses, and the trusted peers, for keys.
+    /// Request keys from the trusted peers and from the nodes at these members' addresses.
     LookUpKeys(Vec<(NodeId, String)>),
     /// Close the connections from this node.
     Disconnect(NodeId),

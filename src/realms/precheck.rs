@@ -1,6 +1,7 @@
 //! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` does so for the tree.
 //!
-//! A precheck is a query of the `core` realm, because clients cannot choose the bytes of those. Its answer may hold a password hash.
+//! A precheck is a query of the `core` realm, because clients cannot choose the bytes of such queries.
+//! Its result may hold a password hash.
 
 use quorate_state::{Command, Envelope, RealmId};
 
@@ -10,7 +11,7 @@ use crate::{Machine, QueryBudget, Status, reply};
 /// The first byte of the query. The fields of `write_query` follow.
 const PRECHECK: u8 = b'p';
 
-/// The answer to a precheck.
+/// The result of a precheck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrecheckResult<'a> {
     /// The command must not be logged. This is its reply.

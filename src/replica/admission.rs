@@ -169,7 +169,8 @@ impl Replica {
         false
     }
 
-    /// Like `reject`, and asks for a confirmation. It logs only if that is overdue, because every new member begins unconfirmed.
+    /// Like `reject`, but also requests a confirmation. It logs only if that is overdue, because every new member begins
+    /// unconfirmed.
     fn reject_unconfirmed(&mut self, now: Nanos, sender: MemberId, reason: &str) -> bool {
         if self.query_membership(now) {
             return self.reject(now, sender, || reason.into());

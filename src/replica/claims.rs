@@ -229,7 +229,7 @@ impl Replica {
         is_admitted
     }
 
-    /// Whether this node accepts a claim that no known member has confirmed. Asks the members about it, if necessary.
+    /// Whether this node accepts a claim that no known member has confirmed. Queries the members about it, if necessary.
     pub(super) fn accept_claim(&mut self, now: Nanos, sender: MemberId) -> bool {
         if self.is_trusted(now, sender) {
             return true;

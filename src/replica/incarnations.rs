@@ -106,7 +106,7 @@ impl Replica {
         self.incarnations.0.entry(node).or_default()
     }
 
-    /// A node has connected, and has proved this key. Returns an error if its messages are refused.
+    /// A node has connected, and has proved this key. Returns an error if this node rejects its messages.
     pub fn on_hello(&mut self, node: MemberId, peer_state: PeerState, key: Option<Fingerprint>) -> Result<(), String> {
         let state = self.incarnation_state(node);
         if state.key != key {

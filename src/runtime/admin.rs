@@ -1,4 +1,4 @@
-//! The admin door: HTTP/1.1 for probes, Prometheus and operators. It has its own thread, so that a slow reader there does not
+//! The admin port: HTTP/1.1 for probes, Prometheus and operators. It has its own thread, so that a slow reader there does not
 //! delay clients.
 
 mod admission;
@@ -85,7 +85,7 @@ impl SharedPermissions {
     }
 }
 
-/// The admin door's access to the rest of the node.
+/// The admin port's access to the rest of the node.
 pub struct Backend {
     pub node_client: NodeClient,
     pub doors: Arc<Servers>,

@@ -95,7 +95,7 @@ impl ClientTable {
         }
     }
 
-    /// Removes and returns the connection that makes room for a new one.
+    /// Removes and returns the connection that a new one evicts.
     pub fn evict(&mut self) -> Option<ConnId> {
         // Anonymous connections keep a quarter of the shared places, because new clients need time to log in.
         let pool = match self.authenticated.entries.len() > 3 * self.anonymous.entries.len() {

@@ -69,9 +69,9 @@ keys! {
         /// Also accept members without the secret, while you introduce it one node at a time.
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub peer_secret_optional: bool,
-        /// Where the admin door listens [default: 127.0.0.1:7470]
+        /// Address of the admin port [default: 127.0.0.1:7470]
         pub admin: SocketAddr,
-        /// A client that may see status, metrics and connections at the admin door: a certificate's subject, as `openssl x509
+        /// A client that may see status, metrics and connections at the admin port: a certificate's subject, as `openssl x509
         /// -noout -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default without any
         /// --may-* flag: on loopback all clients may see, and other permissions need the file admin-token of the data directory;
         /// elsewhere clients have only /healthz and /readyz]
@@ -87,7 +87,7 @@ keys! {
         /// clients must present a certificate]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub admin_write: bool,
-        /// PEM file of this node's certificate, followed by intermediates. Enables TLS for the native door, the admin door and
+        /// PEM file of this node's certificate, followed by intermediates. Enables TLS for the native door, the admin port and
         /// peer connections. Peers expect the name node-ID.quorate in the certificate.
         pub tls_cert: PathBuf,
         /// PEM file of the private key for --tls-cert.
@@ -164,7 +164,7 @@ pub struct Config {
     /// Peer addresses whose nodes may confirm the keys of members.
     pub trusted_peers: Vec<String>,
     pub listen: Vec<(Listener, SocketAddr)>,
-    /// The addresses of doors, including the admin door, that are enabled by default and not explicitly. If such a port is in
+    /// The addresses of the doors and the admin port that are enabled by default and not explicitly. If such a port is in
     /// use, the node starts without that door.
     pub optional_listeners: Vec<SocketAddr>,
     /// The Unix socket paths on which doors also listen.
@@ -172,7 +172,7 @@ pub struct Config {
     /// The file of the members' shared secret, if any, and whether members without the secret are also accepted.
     pub peer_secret: Option<(PathBuf, bool)>,
     pub doors: doors::Configs,
-    /// The address of the admin door, or `None` if it is disabled.
+    /// The address of the admin port, or `None` if it is disabled.
     pub admin: Option<SocketAddr>,
     pub permissions: Permissions,
     /// Whether the dashboard may make changes. If `None`, this is derived from `permissions`.
@@ -254,7 +254,7 @@ impl Args {
         }))
     }
 
-    /// Derives the permissions for an admin door that listens on `admin`.
+    /// Derives the permissions for an admin port that listens on `admin`.
     fn permissions(&self, admin: SocketAddr, tls: Option<ClientAuth>) -> Result<Permissions, ConfigError> {
         let subjects = [&self.may_see, &self.may_operate, &self.may_read_all];
         if admin.ip().is_loopback() && subjects.iter().all(|names| names.is_none()) {
@@ -320,7 +320,7 @@ impl Args {
         listen.extend(peer.map(|address| (Listener::PEERS, address)));
         let peer_secret = self.check_peer_secret(peer, tls.is_some())?;
         if !self.plaintext.unwrap_or(false) {
-            // A TLS door may listen on a public address if it requires client certificates. The admin door needs only TLS,
+            // A TLS door may listen on a public address if it requires client certificates. The admin port needs only TLS,
             // because by default a client without a certificate has no permissions there.
             let requires_cert = matches!(tls, Some((_, ClientAuth::Required)));
             let is_protected = |address: &Listener| match listener(*address).map(|spec| spec.tls) {

@@ -29,7 +29,7 @@ const SESSION_BYTES: usize = 12 << 10;
 const SPARE_MAX: usize = 2 << 10;
 /// The most input that rustls buffers.
 const INPUT_MAX: usize = 64 << 10;
-/// A closing connection may finish sending this much output even if the budget has no room.
+/// A closing connection may finish sending this much output even if the budget is exhausted.
 const SMALL_OUTPUT_MAX: usize = 16 << 10;
 
 /// Wraps a stage group and adds TLS if keys are configured.
@@ -83,7 +83,7 @@ struct TlsState {
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory for clients that the station does not know, and so cannot count.
+    /// The memory for clients that the stage group does not know, and so cannot count.
     budget: Budget,
     /// So many entries at the front of `deadlines` have no charge that `TlsLayer::charge` could free.
     eviction_cursor: usize,
@@ -103,7 +103,7 @@ struct TlsConn {
     is_sending: bool,
     /// The ciphertext buffer, kept for reuse between sends.
     spare_buffer: Vec<u8>,
-    /// The bytes received since the last plaintext, and their maximum. rustls does not tell the size of its input buffer.
+    /// The bytes received since the last plaintext, and their maximum. rustls does not report the size of its input buffer.
     incomplete_bytes: usize,
     incomplete_bytes_max: usize,
     /// Set for a client that is not `Open`.
@@ -470,7 +470,7 @@ impl TlsConn {
         SESSION_BYTES + INPUT_MAX.min(2 * self.incomplete_bytes_max)
     }
 
-    /// Returns false if the budget has no room for this session and its output. Peers have limits of their own.
+    /// Returns false if the budget cannot cover this session and its output. Peers have limits of their own.
     fn charge_to(&mut self, budget: &Budget) -> bool {
         let bytes = self.memory_bytes()
             + self.pending_buffer.as_ref().map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());

@@ -17,7 +17,7 @@ use crate::world::{Event, World};
 pub enum FaultStep {
     /// Restores these links.
     RestoreLinks(Vec<(NodeId, NodeId)>),
-    /// Ends `Fault::Reject`: the node accepts connections again.
+    /// Ends `Fault::RefuseConnections`: the node accepts connections again.
     AcceptConnections,
     /// Partitions this node, with a probability of one half.
     MaybeIsolate(NodeId),

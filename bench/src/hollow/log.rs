@@ -8,7 +8,7 @@ use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE,
 use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchBuilder};
 
 pub const FILE: File = File::Segment(0);
-/// The size of the log file, a power of two. The first `FRAMES` pages hold frames, and the rest holds batches.
+/// The size of the log file, a power of two. The first `FRAME_SLOTS` pages hold frames, and the rest holds batches.
 pub const FILE_BYTES: u64 = 64 << 20;
 const FRAME_SLOTS: u64 = 1024;
 const FILE_PAGES: u64 = FILE_BYTES / PAGE as u64;

@@ -169,8 +169,8 @@ impl EtcdDriver {
         false
     }
 
-    /// Encodes a transaction that writes the key if its mod revision equals `revision`. With `or_get`, the failure branch reads
-    /// the key.
+    /// Encodes a transaction that writes the key if its mod revision equals `revision`. With `get_on_failure`, the failure branch
+    /// reads the key.
     fn encode_cas(&mut self, key: u64, stamp: u64, revision: u64, get_on_failure: bool) {
         let (mut key_bytes, mut value) = (Vec::new(), Vec::new());
         self.spec.push_key(key, &mut key_bytes);

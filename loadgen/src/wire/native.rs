@@ -298,8 +298,8 @@ impl NativeDriver {
     }
 }
 
-/// Encodes a transaction that writes the key if its mod revision equals `revision`. With `or_get`, the failure branch reads the
-/// key.
+/// Encodes a transaction that writes the key if its mod revision equals `revision`. With `get_on_failure`, the failure branch
+/// reads the key.
 fn encode_cas(key: Vec<u8>, value: Vec<u8>, revision: u64, get_on_failure: bool) -> Vec<u8> {
     let target = Target::Mod(revision);
     let is_unchanged = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target };

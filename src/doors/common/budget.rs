@@ -43,7 +43,7 @@ impl Budget {
 }
 
 impl Charge {
-    /// Returns false, and changes nothing, if the budget has no room.
+    /// Returns false, and changes nothing, if the budget is too low.
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
         let (Budget { limit, used }, extra_bytes) = (&self.budget, bytes.saturating_sub(self.bytes));

@@ -264,7 +264,7 @@ pub trait Door {
     /// calls this in every turn in which the session was active, so it must not iterate over all requests or watches.
     fn memory_usage(&self, session: &mut Self::Session, conn: ConnId) -> Usage;
 
-    /// Whether the session holds one of these pictures. A door whose sessions keep pictures must implement this.
+    /// Whether the session holds one of these read views. A door whose sessions keep read views must implement this.
     fn holds_revoked_view(&self, session: &mut Self::Session, revoked: &RevokedViews) -> bool {
         let _ = (session, revoked);
         false

@@ -6,8 +6,8 @@ use quorate_state::{Command, Envelope, RealmId};
 use crate::{Consistency, Cx, WriteHeader};
 
 impl Cx<'_> {
-    /// Asks whether a command of the `kv` or `core` realm may be logged. The answer is a `Precheck`. The read is linearizable, so a
-    /// node that lags never rejects a permitted write.
+    /// Checks whether a command of the `kv` or `core` realm may be logged. The response is a `PrecheckResult`. The read is
+    /// linearizable, so a node that lags never rejects a permitted write.
     pub fn precheck(&mut self, write: &WriteHeader, token: u64, payload: &[u8]) {
         let WriteHeader { realm, kind, principal, session, request, .. } = *write;
         let envelope = Envelope { realm: realm as u8, kind, principal, session, request, ..Envelope::default() };

@@ -1,11 +1,11 @@
-//! Pictures that keep too many old pages in memory.
+//! Read views that keep too many old pages in memory.
 
 use std::sync::{Arc, Weak};
 
-/// A picture of any realm. The reference prevents the reuse of its address.
+/// A read view of any realm. The reference prevents the reuse of its address.
 pub type WeakView = Weak<dyn Send + Sync>;
 
-/// A set of pictures whose readers the edges must disconnect.
+/// A set of read views whose readers the edges must disconnect.
 #[derive(Debug)]
 pub struct RevokedViews(Vec<WeakView>);
 

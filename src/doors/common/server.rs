@@ -121,7 +121,7 @@ pub struct Host {
     pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
-    /// The memory for requests that other systems answer.
+    /// The memory for requests that this node forwards to other systems.
     pub forward_budget: crate::Budget,
 }
 

@@ -77,12 +77,12 @@ pub struct World {
     pub client_address: SocketAddr,
     /// The number of `Reads` messages that needed a quorum check.
     pub quorum_reads: usize,
-    /// All pictures of the keys that the edge has received.
+    /// All read views of the keys that the edge has received.
     pub views: Vec<quorate_doors::WeakView>,
     /// Bytes sent, by connection.
     output: BTreeMap<ConnId, Vec<u8>>,
     generation: u32,
-    /// The standing that the edge has.
+    /// The edge's current cluster view.
     cluster_view: Arc<ClusterView>,
 }
 

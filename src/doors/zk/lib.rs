@@ -162,7 +162,7 @@ pub struct Zk {
     /// When the door last received bytes.
     now: Nanos,
     audit: Audit,
-    /// This lane has seen a denied write. The built-in read-only ACL can cause one, although `Tree::has_acls` is false.
+    /// This edge has seen a denied write. The built-in read-only ACL can cause one, although `Tree::has_acls` is false.
     has_denied_write: bool,
 }
 

@@ -45,7 +45,7 @@ impl Session {
         must_hold
     }
 
-    /// Issues the queued precheck if all earlier requests are answered.
+    /// Issues the queued precheck if all earlier requests have their responses.
     pub(super) fn begin_precheck(&mut self, cx: &mut Cx<'_>) {
         if self.precheck == PrecheckState::Queued
             && self.queue.len() == 1

@@ -1,7 +1,7 @@
-//! Limits the old pages that pictures keep in memory.
+//! Limits the old pages that read views keep in memory.
 //!
-//! Pictures share these pages, so no single connection can be charged for them. Eviction first makes room for them, as for any
-//! allocation. If that fails, the edges disconnect the readers of old pictures.
+//! Read views share these pages, so no single connection can be charged for them. Eviction first frees memory for them, as for
+//! any allocation. If that fails, the edges disconnect the readers of old read views.
 
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ use super::Apply;
 use crate::message::EdgeOut;
 
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
-/// A picture is revoked if the node exceeds its heap by this fraction, and the picture may keep as much alive.
+/// A read view is revoked if the node exceeds its heap by this fraction, and the read view may keep as much alive.
 const MEMORY_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
 struct IssuedView {
     view: WeakView,
     realm: u8,
-    /// `Machine::superseded_bytes` when the picture was taken. `None`: the whole state was replaced since.
+    /// `Machine::superseded_bytes` when the read view was taken. `None`: the whole state was replaced since.
     superseded_bytes: Option<u64>,
 }
 
-/// The pictures that the edges have received.
+/// The read views that the edges have received.
 #[derive(Debug, Default)]
 pub(super) struct IssuedViews {
     views: Vec<IssuedView>,
@@ -33,7 +33,7 @@ pub(super) struct IssuedViews {
 
 impl IssuedViews {
     pub fn add<T: Send + Sync + 'static>(&mut self, machine: &Machine, realm: u8, view: &Arc<T>) {
-        // Reads of an unchanged catalog share one picture.
+        // Reads of an unchanged catalog share one read view.
         let last = self.views.iter().rev().find(|entry| entry.realm == realm);
         if last.is_some_and(|last| std::ptr::addr_eq(last.view.as_ptr(), Arc::as_ptr(view))) {
             return;
@@ -73,7 +73,7 @@ impl Apply {
         let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
         if !old_views.is_empty() {
             let revoked = Arc::new(RevokedViews::new(old_views));
-            // An edge without room gets them at the next check.
+            // If an edge's channel is nearly full, the edge receives them at the next check.
             for (edge, _) in self.channels.edges.iter_mut().filter(|(edge, _)| edge.free_slots() > 4) {
                 edge.send(EdgeOut::Revoked(revoked.clone()));
             }

@@ -74,7 +74,7 @@ impl Apply {
         self.applied >= self.reads.min_read_index
     }
 
-    /// Tells the doors which access control is in use.
+    /// Reports to the doors which access control is in use.
     pub(super) fn publish_auth_state(&self) {
         self.cluster_view.live.publish_access_control(&self.machine);
     }

@@ -1,6 +1,6 @@
 //! Looks up keys for the replica: see `replica::claims`.
 //!
-//! A lookup dials an address that the operator has given, and asks for the members on that connection. Unlike a caller, the
+//! A lookup dials an address that the operator has given, and requests the member list on that connection. Unlike a caller, the
 //! responding node thus cannot choose whom this node takes it for.
 
 use quorate_base::ports::{Net, NetEvent};

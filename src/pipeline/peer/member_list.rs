@@ -24,7 +24,7 @@ impl MemberList {
         self.0.members().is_empty()
     }
 
-    /// An answer of `cluster u128 | membership | this node's key 16`. Release 0.3.0 sends no keys, and ignores them.
+    /// Encodes the response: `cluster u128 | membership | this node's key 16`. Release 0.3.0 sends no keys, and ignores them.
     pub fn encode(&self, cluster: ClusterId, key: Option<Fingerprint>, out: &mut Vec<u8>) {
         let redact = |member: &Member| {
             let is_unknown = member.incarnation == Incarnation::UNKNOWN;

@@ -1,5 +1,5 @@
-//! Limits for guests: authenticated callers whose incarnation the configuration does not record. A guest may be a new member, but
-//! anyone with the secret can invent any number of them.
+//! Limits for non-members: authenticated callers whose incarnation the configuration does not record. Such a caller may be a new
+//! member, but anyone with the secret can invent any number of them.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -11,9 +11,9 @@ use quorate_replica::{FRAME_MAX, Msg};
 use super::link::{Link, LinkState};
 use super::{NON_MEMBER_LINKS_MAX, Peers};
 
-/// All members are guests of a joining node.
+/// A joining node treats all members as non-members.
 pub const INBOUNDS_MAX: usize = MEMBERS_MAX + NON_MEMBER_LINKS_MAX;
-/// The limit for the incomplete frames of all guests, and again for their messages that wait for the order stage.
+/// Limits the incomplete frames of all non-members. Separately limits their messages that wait for the order stage.
 const BYTES_MAX: usize = 3 * FRAME_MAX;
 /// A batch takes whole pages in memory.
 const BATCH_PADDING: usize = 4096;
@@ -21,9 +21,9 @@ const BATCH_PADDING: usize = 4096;
 #[derive(Debug, Default)]
 pub struct NonMemberBudget {
     channel_capacity: usize,
-    /// Counts all parcels for the order stage.
+    /// Counts all messages for the order stage.
     pub message_count: u64,
-    /// The parcel numbers and sizes of the guests' waiting messages, and the sum of the sizes.
+    /// The sequence numbers and sizes of the non-members' waiting messages, and the sum of the sizes.
     queued: VecDeque<(u64, usize)>,
     queued_bytes: usize,
 }
@@ -80,7 +80,7 @@ impl Peers {
         }
     }
 
-    /// Accounts for a guest's message, which becomes the next parcel. `length` is its size on the wire.
+    /// Accounts for a non-member's message, which gets the next sequence number. `length` is its size on the wire.
     pub(super) fn charge_non_member(&mut self, msg: &Msg, length: usize) -> Result<(), &'static str> {
         let budget = &mut self.non_member_budget;
         let pending_count = budget.channel_capacity.saturating_sub(self.tx.free_slots()) + self.backlog.len();

@@ -485,7 +485,7 @@ fn impostor_connection_does_not_lock_a_member_out() {
 fn non_members_have_limited_connections_and_memory() {
     let mut large_frame = Vec::new();
     Msg::LeafResponse { offset: 0, bytes: vec![0; 7 << 20] }.encode(&mut large_frame);
-    // Idle guests, incomplete frames, messages that wait, and messages that the order stage takes.
+    // Idle non-members, incomplete frames, messages that wait, and messages that the order stage takes.
     for (count, bytes, is_drained, expected_open) in [
         (40, &[][..], false, non_members::INBOUNDS_MAX),
         (5, &large_frame[..7 << 20], false, 3),

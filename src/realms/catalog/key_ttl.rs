@@ -25,7 +25,7 @@ impl Catalog {
         true
     }
 
-    /// When the leader must propose the next `FADE`.
+    /// When the leader must propose the next `EXPIRE_KEYS`.
     pub(super) fn next_key_expiry(&self) -> Nanos {
         let expiries = self.state.table(TableId::KeyTtls);
         match self.is_key_expiry_pending || expiries.is_empty() {

@@ -230,7 +230,7 @@ impl Tree {
         }
     }
 
-    /// Writes the body of a successful reply to the operation `code`.
+    /// Writes the body of a successful reply to the operation `opcode`.
     pub fn write_result(&self, opcode: i32, result: &OpResult, out: &mut Vec<u8>) {
         match result {
             OpResult::Created { stat } => {

@@ -11,7 +11,7 @@ use super::store::table;
 use super::{Tree, keeper, multi, paths, work};
 use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// The record of the query `own::PRECHECK`. `level` is the feature level in force.
+/// The record of the query `internal_op::PRECHECK`. `level` is the feature level in force.
 pub fn encode_record(level: u16, code: i32, record: &[u8]) -> Vec<u8> {
     [&i32::from(level).to_be_bytes(), &code.to_be_bytes(), record].concat()
 }

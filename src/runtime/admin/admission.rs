@@ -1,4 +1,4 @@
-//! Limits connections to the admin door, so that slow clients do not delay others.
+//! Limits connections to the admin port, so that slow clients do not delay others.
 //!
 //! Connections that are sending a request or receiving a short response are evictable. Each has a deadline, and the oldest is
 //! closed when there are too many. Slow clients therefore cannot delay a probe. Status requests are also evictable, because they

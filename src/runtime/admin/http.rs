@@ -1,4 +1,4 @@
-//! Parses the admin door's HTTP requests and builds its replies. Performs no I/O.
+//! Parses the admin port's HTTP requests and builds its replies. Performs no I/O.
 
 use std::borrow::Cow;
 

@@ -91,7 +91,7 @@ impl Backend {
     }
 }
 
-/// Returns the browser URL of the admin door. If the door listens on a wildcard address, uses the host of the node's peer
+/// Returns the browser URL of the admin port. If it listens on a wildcard address, uses the host of the node's peer
 /// address.
 fn url(address: SocketAddr, is_tls: bool, peer: &str) -> String {
     let scheme = if is_tls { "https" } else { "http" };

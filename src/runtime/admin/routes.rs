@@ -1,4 +1,4 @@
-//! The admin door's routes, and the permission that each requires.
+//! The admin port's routes, and the permission that each requires.
 
 use quorate_base::{NodeId, Permission, Step};
 use quorate_doors::{Servers, SessionRef};

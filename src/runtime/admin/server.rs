@@ -1,4 +1,4 @@
-//! Serves the admin door's connections. Authorizes, executes and audits each request.
+//! Serves the admin port's connections. Authorizes, executes and audits each request.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -87,7 +87,7 @@ impl Server {
         }
     }
 
-    /// Handles a query from another node's admin door.
+    /// Handles a query from another node's admin port.
     pub async fn handle_peer_query(&self, query: &AdminQuery) -> Value {
         let page = &query.page[..];
         let is_public = !page.starts_with("order ") && !page.starts_with("connections ");

@@ -1,4 +1,4 @@
-//! A connection of the admin door, with or without TLS.
+//! A connection to the admin port, with or without TLS.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;

@@ -57,7 +57,7 @@ impl SizeGenerator {
         (0..3).fold(1, |size, _| size.max(self.sample(rng, max)))
     }
 
-    /// The limits between two sizes, with and without room for a header, in ascending order.
+    /// The limits between two sizes, with and without space for a header, in ascending order.
     pub fn limits_between(&self, low: usize, high: usize) -> Vec<usize> {
         let candidates = self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
         candidates.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()

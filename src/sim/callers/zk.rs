@@ -226,7 +226,7 @@ impl ZkClient {
                     let is_same_record = outcome.record_hash.is_none_or(|logged| logged == hash128(&record));
                     is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
                 });
-                // A precheck answers a write that changes nothing, like a linearizable read.
+                // A precheck responds to a write that changes nothing, like a linearizable read.
                 if matching.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
                     && zxid >= min_zxid
                     && kind != kind::CLOSE_SESSION

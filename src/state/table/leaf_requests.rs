@@ -35,7 +35,7 @@ pub struct LeafPrefetcher<'a> {
 }
 
 impl LeafPrefetcher<'_> {
-    /// Adds the leaf of `key` to `prefetch` if it is evicted. Otherwise marks the leaf as used, which delays its eviction.
+    /// Adds the leaf of `key` to `prefetcher` if it is evicted. Otherwise marks the leaf as used, which delays its eviction.
     pub fn add_key(&mut self, key: &[u8]) {
         let table = self.table;
         self.request_leaf(table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1));

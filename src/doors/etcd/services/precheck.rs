@@ -145,8 +145,8 @@ impl Session {
         Ok(())
     }
 
-    /// Handles the answer to a user lookup. A read knows only a lower bound for the age of a simple token. If such a token seems
-    /// valid, the lookup is therefore repeated in the log, which has the current time.
+    /// Handles the response to a user lookup. A read knows only a lower bound for the age of a simple token. If such a token
+    /// seems valid, the lookup is therefore repeated in the log, which has the current time.
     pub(crate) fn on_lookup(
         &mut self,
         door: &mut Etcd,

@@ -20,7 +20,7 @@ const VIEW_STALL_TIMEOUT: Nanos = Nanos(1_000_000_000);
 /// The state of a long range response.
 #[derive(Debug)]
 pub struct RangeScan {
-    /// `None` if the picture was released because the client stopped reading, or because all records are sorted.
+    /// `None` if the read view was released because the client stopped reading, or because all records are sorted.
     pub view: Option<Arc<ReadView>>,
     /// The store's revision when the range started.
     pub revision: u64,
@@ -59,7 +59,7 @@ pub enum Pass {
 }
 
 impl RangeScan {
-    /// The bytes that the scan holds, without its picture.
+    /// The bytes that the scan holds, without its read view.
     pub fn memory_bytes(&self) -> usize {
         size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted.memory_bytes()
     }

@@ -128,7 +128,7 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     );
 }
 
-/// Regression: the query for such a key was taken for a request for a picture.
+/// Regression: the node mistook the query for such a key for a read view request.
 #[test]
 fn a_key_may_begin_with_any_byte() {
     let mut world = world();

@@ -92,7 +92,7 @@ impl Connections {
         }
     }
 
-    /// Closes the connections that hold revoked pictures.
+    /// Closes the connections that hold revoked read views.
     pub(super) fn close_revoked(&mut self, doors: &mut Doors, net: &mut impl Net) {
         let Some(revoked) = self.memory.revoked.take() else { return };
         self.work += self.open_count * work::RECORD_COST;

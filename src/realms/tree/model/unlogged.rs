@@ -1,4 +1,4 @@
-//! The expected reply to a write that a precheck has answered.
+//! The expected reply to a write that a precheck has completed without the log.
 
 use quorate_base::{Nanos, Origin};
 use quorate_state::{Command, Envelope};

@@ -1,4 +1,4 @@
-//! The clients of the doors' targets. The second half of the connections belongs to strangers.
+//! The clients of the doors' targets. The second half of the connections belongs to unauthenticated clients.
 
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
@@ -25,7 +25,7 @@ const REPEAT: usize = 8;
 const LARGE_WRITE: usize = 9;
 /// Sends gRPC with more headers, a WebSocket frame, a Consul snapshot, or a handshake that resumes a ZooKeeper session.
 const WRAPPED: usize = 10;
-/// Sends plain HTTP/2, asks for an admin page of ZooKeeper, or responds to a probe or to a DNS query of the node.
+/// Sends plain HTTP/2, requests an admin page of ZooKeeper, or responds to a probe or to a DNS query of the node.
 const OTHER: usize = 11;
 /// Sends a request in two parts.
 const SPLIT: usize = 12;

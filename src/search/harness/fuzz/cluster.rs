@@ -48,7 +48,7 @@ fn params() -> Params {
 
 pub struct Process {
     pub core: CoreStages,
-    /// The requests that the peer port has passed to the admin door.
+    /// The requests that the peer port has passed to the admin port.
     pub page_requests: Rx<(ConnId, AdminQuery)>,
     ports: MemoryPorts,
     channels: EdgeChannels,

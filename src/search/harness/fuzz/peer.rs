@@ -34,7 +34,7 @@ const RAW: usize = 2;
 const HANDSHAKE: usize = 3;
 const CLOSE: usize = 4;
 const WAIT: usize = 5;
-/// An outsider asks for the members or for a page.
+/// An outsider requests the member list or a page.
 const QUERY: usize = 6;
 /// An outsider responds to a member's hello with these bytes. A member changes the next part of a state transfer.
 const TAMPER: usize = 7;

@@ -34,7 +34,7 @@ const STRICT: u8 = 4;
 const SMALL_LIMITS: u8 = 8;
 /// The state has some keys.
 const POPULATED: u8 = 16;
-/// The clients that are no strangers have all permissions.
+/// The authenticated clients have all permissions.
 const PRIVILEGED: u8 = 32;
 /// The clients' account of memory is small.
 const LOW_MEMORY: u8 = 64;
