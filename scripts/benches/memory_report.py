@@ -268,7 +268,7 @@ def readme(cells):
     text += MEMORY + table(head, [line for cell in cells for line in memory_rows(cell)])
     runs = [[cell["cell"], f"`{cell['command']}`", cell["date"], cell["commit"], number(cell["took_s"])] for cell in cells]
     text += "\n## The runs\n\n" + table(["cell", "command", "date", "commit", "time, s"], runs, texts=4)
-    return text + "\n`*.status.jsonl` has each node's checkpoint, disk space and peak RSS once a second.\n"
+    return text + "\nA run also writes each node's status once a second to `*.status.jsonl`. Git ignores these files.\n"
 
 
 def write(out):

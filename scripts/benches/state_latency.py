@@ -1,6 +1,7 @@
 """Splits the latencies at the fixed rate into the seconds in which a checkpoint was written, and the others."""
 
 import base64
+import gzip
 import json
 import math
 import struct
@@ -43,7 +44,7 @@ def split(path, cell):
     `path` is the cell's file.
     """
     stem = str(path).removesuffix(".cell.json")
-    with open(f"{stem}.status.jsonl") as lines:
+    with gzip.open(f"{stem}.status.jsonl.gz", "rt") as lines:
         samples = [sample for sample in map(json.loads, lines) if sample.get("checkpoint")]
     busy, last = [], {}
     for sample in samples:

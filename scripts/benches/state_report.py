@@ -137,7 +137,7 @@ def readme(cells, cpu):
 
     text += "\n## The runs\n\n"
     text += table(["command", "date", "commit", "settings", "fill, s", "all, s"], map(run, cells), texts=4)
-    text += "\nFor quorate, `*.status.jsonl` has each node's checkpoint and disk space once a second. `*.hlog` has the latencies"
+    text += "\nFor quorate, `*.status.jsonl.gz` has each node's checkpoint and disk space once a second. `*.hlog` has the latencies"
     return text + " at the fixed rate for each second. That window begins at about `rate.window_at_s` of the cell.\n"
 
 

@@ -1,2 +1,0 @@
-#!/bin/sh
-scripts/bench-state --bin target/release

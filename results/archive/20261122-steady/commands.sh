@@ -1,2 +1,0 @@
-#!/bin/sh
-scripts/bench-steady --bin target/release

@@ -1,2 +1,0 @@
-#!/bin/sh
-scripts/bench large --bin target/bin
