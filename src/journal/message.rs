@@ -108,7 +108,7 @@ pub enum StoreIn {
         offset: u64,
         len: usize,
     },
-    /// The state now builds on this checkpoint, so the scrubber checks it.
+    /// Sets the checkpoint that the scrubber checks: the one that the state builds on, or `None` if there is none.
     Scrub(Option<Arc<Root>>),
     /// Write this checkpoint at full speed. `None` applies to all checkpoints and is used at shutdown.
     Unthrottle {

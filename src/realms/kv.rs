@@ -231,7 +231,7 @@ impl Kv {
         }
     }
 
-    /// Emits a group without its events. Every watch then queries the history, which checks its permissions.
+    /// Announces a change without its events. Every watch then queries the history, and that query checks the watcher's permissions.
     fn force_watch_resync(&self, effects: &mut Effects) {
         if self.watch_detail.get() != WatchDetail::Off {
             let start = effects.changes.len();

@@ -90,7 +90,7 @@ impl SpaceMonitor {
     }
 
     /// The bytes of state that this disk can hold. 0 means that a write ran out of space, and only another write can show whether
-    /// space is available again. A measured capacity is at least 1, because measurements are repeated anyway.
+    /// space is available again. A measured capacity needs no such trial write, so it is never reported as 0.
     pub fn capacity(&self) -> u64 {
         if self.is_disk_full { 0 } else { self.volume.state_max().max(1) }
     }

@@ -292,7 +292,8 @@ impl State {
     }
 }
 
-/// The key of a named topic. The tag is `n` for a node and `s` for a service.
+/// A name's key with a tag in front. Topics use `n` for a node and `s` for a service. The query index uses `n` for a name and `t`
+/// for a template.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     let mut topic = key(&[name]);
     topic.insert(0, tag);

@@ -123,7 +123,7 @@ impl Text {
 }
 
 impl Call {
-    /// A call that is usually cheap unless the state makes it expensive.
+    /// Generates a random call of the given kind.
     pub fn random((protocol, index): (Protocol, usize), sizes: &SizeGenerator, rng: &mut Rng) -> Call {
         Call {
             protocol,

@@ -268,7 +268,7 @@ impl Search<'_> {
 
     fn probe(&self, execution: &mut Execution<'_>, start: InitialState, last: Option<(&Step, Cost)>, rng: &mut Rng) {
         let end = if last.is_some() { execution.elapsed * 2 } else { Duration::MAX };
-        // Repetitions tend to use up the rest of the execution's time.
+        // Repetitions tend to use up the rest of the execution's time, so only some executions try them.
         let can_amplify = last.is_some() && rng.chance(0.25);
         let amplify = |step: &Step, cost: &Cost| self.amplify(start, step, cost, can_amplify);
         let mut next = last.as_ref().and_then(|(step, cost)| amplify(step, cost));

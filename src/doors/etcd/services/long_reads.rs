@@ -160,7 +160,7 @@ impl Session {
         match (is_first, has_records) {
             (true, _) => self.begin_json(cx, stream, scan),
             (false, true) => text.replace_range(..r#"{"kvs":["#.len(), ","),
-            (false, false) => text.replace_range(..1, "],"), // At least the count follows.
+            (false, false) => text.replace_range(..1, "],"), // The comma is valid, because the count always follows.
         }
         if !is_last {
             text.truncate(text.len() - "]}".len());
