@@ -116,7 +116,8 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     assert_rejected(&dir, &[], &["segment-00001 is missing", "replace this member"]);
 }
 
-/// Skipped if this user may not mount file systems.
+/// On a read-only file system, `serve` must fail with a clear message and change nothing. The test is skipped if this user may
+/// not mount file systems.
 #[test]
 fn read_only_file_system_is_reported() {
     let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();

@@ -233,7 +233,7 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let incarnation =
         text.split("this is its incarnation ").nth(1).expect("its name").lines().next().unwrap().to_owned();
     cluster.restart(replaced);
-    // Long enough for the others to receive messages from a node that wrongly considers itself a voter.
+    // Wait a second. If the node wrongly considered itself a voter, its messages would reach the others in that time.
     sleep_ms(1_000);
     let after = poll_until(RECOVERY_TIMEOUT, || member(&cluster, leader)).expect("a member");
     assert_eq!(after, before, "the members are what they were");
@@ -262,7 +262,7 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
 /// transferred leadership.
 fn fill_disk(cluster: &Cluster, victim: u64, ballast: &Ballast, is_leader: bool) -> bool {
     if is_leader {
-        // The node has just restarted, and the transfer is rejected until it has caught up.
+        // Retry the transfer. The node has just restarted, and it cannot become the leader until it has caught up.
         let transferred = poll_until(RECOVERY_TIMEOUT, || ensure_leader(cluster, victim).then_some(()));
         transferred.expect("leadership is handed over");
     }

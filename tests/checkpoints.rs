@@ -120,7 +120,7 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     assert!((10 << 20..12 << 20).contains(&written), "ten values and their history took {written} bytes");
     assert!(get(server.admin, "/metrics").contains("quorate_checkpoint_completed_total"));
 
-    // The replay after a kill needs leaves that are still on disk.
+    // Write after the checkpoint and kill the node. Replaying these writes then needs leaves that the node has not loaded yet.
     write(&mut client, 10..20, 1);
     drop(server);
     let (mut server, mut client) = Server::start(&data, &[]);

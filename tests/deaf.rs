@@ -213,7 +213,7 @@ fn zookeeper_load(node: &Node, shared: &Shared) {
     let mut in_flight = 0;
     while shared.await_next_write() {
         let path = text(&long_path(shared.written.load(Ordering::SeqCst)));
-        // If the node exists, the create fails and the write succeeds.
+        // Send both requests, so that an event fires in any case. If the znode exists, `create` fails, but `setData` succeeds.
         let create = zk_frame(&[&int(1), &int(1), &path, &text(b"x"), &open_acl, &int(0)]);
         let set = zk_frame(&[&int(1), &int(5), &path, &text(b"x"), &int(-1)]);
         stream.write_all(&[create, set].concat()).unwrap();

@@ -15,7 +15,7 @@ use support::poll_until;
 use support::ports::free_port;
 use support::zk_client::{ZkClient, data_of};
 
-/// Long enough for a slow machine.
+/// The time limit for each wait, long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The digest of `super:test`, as in ZooKeeper's own manual.

@@ -90,7 +90,7 @@ fn fill(server: &Server) {
         }
         if round == 0 {
             client.compact(KEYS / 2).unwrap();
-            // The log continues after this snapshot.
+            // Take a snapshot halfway, so that the directory holds both a snapshot and a log after it.
             let snapshot = temp_dir().path().join("saved");
             std::fs::create_dir_all(snapshot.parent().unwrap()).unwrap();
             let save = ["snapshot", "save", snapshot.to_str().unwrap(), "--admin", &server.admin.to_string()];
@@ -168,7 +168,8 @@ fn directories_of_all_releases_open() {
     }
 }
 
-/// This directory's log holds a put of `a`, and then an etcd role whose name has 33,000 bytes. Release 0.3.0 panics at each start.
+/// This build must open a directory on which release 0.3.0 panics at each start. Its log holds a put of `a`, and then an etcd
+/// role whose name has 33,000 bytes.
 #[test]
 fn a_log_with_an_overlong_name_is_replayed() {
     let tmp = unpack("0.3.0-long-name");
@@ -184,7 +185,8 @@ fn a_held_feature_level_neither_rises_nor_falls() {
     let (tmp, hold) = (unpack("0.2.1"), ["--hold-feature-level", "2"]);
     for (flags, level) in [(&hold[..], 2), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
         let server = Server::start_with(&tmp.path().join("data"), flags);
-        // A leader proposes a new level as early as possible, so any such proposal precedes these writes.
+        // Write first, so that a wrong rise of the level would be visible below. A leader proposes a new level as early as
+        // possible, so any such proposal precedes these writes.
         for _ in 0..20 {
             server.client().put(b"new", b"written by this build").unwrap();
         }

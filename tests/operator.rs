@@ -49,8 +49,8 @@ fn run_failing<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
     output
 }
 
-/// Repeats a command until it succeeds and prints `expected`, and returns its output. On a busy machine the cluster sometimes has
-/// no leader.
+/// Repeats a command until it succeeds and prints `expected`, and returns its output. The retries are needed because the cluster
+/// sometimes has no leader on a busy machine.
 fn retry_until_output<S: AsRef<OsStr> + Debug>(args: &[S], expected: &str) -> String {
     let mut output = String::new();
     let result = poll_until(TIMEOUT, || {
@@ -300,7 +300,7 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let (name, kind) = kind.split_once(' ').unwrap();
             assert!(name == help_name && matches!(kind, "counter" | "gauge" | "histogram"), "{line}");
-            let is_foreign = !name.starts_with("quorate_"); // Names that other systems have defined.
+            let is_foreign = !name.starts_with("quorate_"); // Metric names from other systems need not follow the `_total` rule.
             assert!(is_foreign || (kind == "counter") == name.ends_with("_total"), "{name}");
             current = name.to_owned();
             families.insert(current.clone(), Family { kind: kind.to_owned(), samples: Vec::new() });
@@ -356,7 +356,7 @@ fn metrics_are_in_prometheus_text_format() {
             .map(|s| s.2)
             .sum()
     };
-    // Histograms are published once a second.
+    // Poll, because the node publishes its histograms only once a second.
     let families = poll_until(TIMEOUT, || {
         let page = page();
         let request_count = sum(&page, "quorate_request_seconds", "_count{");
@@ -398,7 +398,7 @@ fn an_unreachable_node_is_reported_with_a_remedy() {
         let output = run_failing(&[command, &["--admin", &unused_addr]].concat());
         assert!(output.contains(&unused_addr) && output.contains("check --admin"), "{command:?}: {output}");
     }
-    // A port of another program.
+    // Point `--admin` at the port of a program that does not speak HTTP.
     let foreign_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = foreign_listener.local_addr().unwrap().to_string();
     let foreign_server = std::thread::spawn(move || {

@@ -17,7 +17,8 @@ use support::lan::Lan;
 use support::writers::{WriterPool, audit};
 use support::{env_or, poll_until};
 
-/// The election timeout is between 0.9 and 1.8 s. The rest is a margin for slow, busy machines.
+/// The time limit for the cluster to serve again. The election timeout is between 0.9 and 1.8 s. The rest is a margin for slow,
+/// busy machines.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a partitioned leader may still serve. It steps down when no quorum has responded within the election timeout.
@@ -206,7 +207,8 @@ fn partitions_of_every_shape_and_length_heal() {
         Partition { links, duration }
     };
     let mut remaining: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
-    remaining.sort_by_key(|partition| partition.duration); // The longest go first, so that no cluster ends much later.
+    // `pop` then takes the longest first, so that all clusters finish at about the same time.
+    remaining.sort_by_key(|partition| partition.duration);
     let (remaining, heal_times) = (Mutex::new(remaining), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..clusters.min(rounds) {

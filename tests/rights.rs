@@ -175,7 +175,7 @@ fn each_call_requires_its_permission() {
                     assert!(matches!(&*body, "ok\n" | "ready\n" | "not ready\n"), "{case}");
                 }
                 None | Some(Permission::View) => assert!(!line("done"), "{case}"),
-                // An invalid call gets a 400 and never reaches the node.
+                // The admin port rejects an invalid call with a 400 before it runs, so such a call needs no audit line.
                 Some(_) => assert!(code == 400 || line("done") || line("failed"), "{case}"),
             }
         }

@@ -13,7 +13,7 @@ use support::poll_until;
 use support::ports::free_port;
 use support::seccomp::forbid_io_uring;
 
-/// Long enough for a slow machine.
+/// The time limit for each wait, long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn temp_dir() -> tempfile::TempDir {
@@ -82,7 +82,7 @@ fn a_port_or_directory_in_use_is_reported() {
     let admin = free_port().to_string();
     let first = &mut serve(&[QUORATE], &data, &["--admin", &admin]);
     let server = ChildGuard(first.stderr(Stdio::null()).spawn().unwrap());
-    // The server starts listening only after it has locked the directory.
+    // Wait until the server listens, which shows that it has locked the directory.
     poll_until(TIMEOUT, || std::net::TcpStream::connect(&admin).ok()).expect("a door that listens");
     let stderr = expect_failure(&mut serve(&[QUORATE], &data, &[]));
     let pid = server.0.id().to_string();

@@ -25,7 +25,7 @@ use support::pki::{Authority, Credentials};
 use support::poll_until;
 use support::ports::free_port;
 
-/// Long enough for a slow machine.
+/// The time limit for each wait, long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Server {
@@ -86,7 +86,7 @@ fn connect(native: SocketAddr, ca: &Path, identity: Option<&Credentials>, timeou
     let mut config = Config::new([native.to_string()]).tls(tls).timeout(timeout);
     config.connect_timeout = TIMEOUT;
     let mut client = Client::connect(config).map_err(|e| e.to_string())?;
-    // In TLS 1.3 a client learns only after the handshake that it was rejected.
+    // Send a request, because in TLS 1.3 a client learns only after the handshake that it was rejected.
     client.get(b"anything").map_err(|e| e.to_string())?;
     Ok(client)
 }
@@ -202,7 +202,7 @@ fn check_doors_with_tls(runtime: &str) {
     request_ids.into_iter().for_each(|request_id| drop(pipe.finish(request_id).unwrap()));
     assert!(client.get(b"key-1999").unwrap().is_some());
 
-    // Rejected clients.
+    // A connection fails without TLS, or if either side does not accept the other's certificate.
     let expected_error = |rejection: Result<Client, String>| rejection.err().expect("the client must be refused");
     let rejection =
         |ca: &Path, credentials| expected_error(connect(native, ca, credentials, Duration::from_millis(500)));
@@ -218,7 +218,7 @@ fn check_doors_with_tls(runtime: &str) {
     assert!(Client::connect(config).is_err(), "a client in the clear was let in");
     assert!(client.get(b"long").unwrap().is_some(), "an accepted client was disconnected");
 
-    // Tools.
+    // The command-line tools also need a valid certificate and the right CA.
     let status = |extra_args: Vec<String>| {
         quorate(&[vec!["status".into(), "--admin".into(), admin.to_string()], extra_args].concat())
     };
@@ -377,7 +377,7 @@ fn peers_authenticate_each_other() {
         assert!(record.is_some(), "{key} is gone");
     }
 
-    // A client with a certificate of the same authority connects as node 2.
+    // A client must not be able to pose as node 2, even with a certificate from the same authority.
     let hello = |from: u8| {
         let mut bytes = Vec::new();
         let cluster = ClusterId(u128::from_str_radix(cluster, 16).unwrap());

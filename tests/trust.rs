@@ -147,7 +147,7 @@ fn the_secret_is_replaced_and_no_client_notices() {
     });
     assert_eq!((query_with(&old), query_with(&new)), (None, Some(3)));
 
-    // New links need the new secret.
+    // Restart a node, to check that it can open new peer links with the new secret.
     cluster.set_step("starting node 3 again");
     cluster.kill(&[3]);
     cluster.restart(3);

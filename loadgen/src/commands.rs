@@ -93,7 +93,7 @@ fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
     let mut measurement = crate::load::run::Measurement { ceiling, ..measurement.map_err(Failure::from)? };
     let report = history.as_ref().and_then(|path| {
         let result = check_history(path, &measurement.history, args.history.is_some());
-        // The measurements are still reported, with a note that the history was not checked.
+        // If the history cannot be loaded, report the measurements anyway, with a note.
         result.map_err(|error| measurement.notes.push(format!("the history was not checked: {error}"))).ok()
     });
     if let Some(dir) = &args.results {

@@ -238,7 +238,8 @@ impl Plan {
         let data_dir = target_args.cluster.as_ref().and_then(|file| file.parent().filter(|dir| dir.is_dir()));
         let mut prefix = args.prefix.clone().unwrap_or_else(|| target.default_prefix().into());
         if is_insert_only(writes, args.reads) {
-            // Truncate the run id to seconds, because the key length affects the results.
+            // Give each run its own prefix, so that its keys are new. Truncate the run id to seconds, because the key length
+            // affects the results.
             prefix.push_str(&format!("{}-", unique_run_id() / 1_000_000));
         }
         let min_digits = args.keys.saturating_sub(1).max(1).ilog10() as usize + 1;

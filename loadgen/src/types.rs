@@ -130,7 +130,7 @@ pub enum Job {
     Elect,
     /// A reconnection storm after a follower is killed.
     Storm,
-    /// The phases of zk-latencies, with one request in flight per connection.
+    /// The phases of the zk-latencies benchmark (create, set, get, delete and so on), with one request in flight per connection.
     Phases,
     /// Like `Phases`, with as many requests in flight as possible.
     Flood,

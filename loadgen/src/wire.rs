@@ -119,7 +119,7 @@ pub struct RequestSpec {
     pub access: SecurityConfig,
 }
 
-/// The minimum length of a value that carries a stamp.
+/// The length of a stamp, the number at the start of a value that identifies the write. Shorter values carry no stamp.
 pub const STAMP_LEN: usize = 8;
 
 impl RequestSpec {

@@ -86,7 +86,7 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
     let steps = result["steps"].as_array().expect("a list");
     let steps_where = |passed: bool| steps.iter().filter(move |step| step["kept"] == passed);
     let rate = |step: &serde_json::Value| step["rate"].as_f64().expect("a number");
-    // On an idle machine some step meets the objective, but on a busy machine none may.
+    // Derive the expected rate from the steps' own results, because on a busy machine every step may miss the latency objective.
     let lowest_missed = steps_where(false).map(rate).fold(f64::INFINITY, f64::min);
     let expected = steps_where(true).map(rate).filter(|rate| *rate < lowest_missed).reduce(f64::max);
     assert_eq!(best_rate, expected, "{result}");

@@ -56,7 +56,8 @@ fn a_protocol_mismatch_suggests_the_right_flag() {
                 scope.spawn(move || {
                     let null_server = NullServer::start(actual);
                     let flag = format!("--target {actual}");
-                    // A real ZooKeeper is recognised by its four-letter words, which the null server does not have.
+                    // Expect no suggestion for ZooKeeper. loadgen recognises it by its four-letter admin commands, which the null
+                    // server does not support.
                     let fragments: &[&str] = if actual == "zk" { &[&null_server.1] } else { &[&null_server.1, &flag] };
                     assert_output(&run(requested, &null_server.1, "--secs 1"), 3, fragments);
                 });
@@ -146,7 +147,7 @@ fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
 
     let null_server = NullServer::start("etcd");
     let result = json(&run("etcd", &null_server.1, "--secs 1 --rate 500"));
-    // On a busy machine the null server itself may not keep up.
+    // Compare the report with the actual throughput, because on a busy machine even a null server may fall behind.
     let is_behind = result["ops"].as_u64() < Some(470);
     assert_eq!(result["behind"] == serde_json::json!([]), !is_behind, "{result}");
 }
@@ -190,7 +191,7 @@ fn unwritable_folder_is_rejected_before_the_load() {
     assert_output(&run("zk", &null_server.1, &format!("--secs 1 --results {dir}")), 2, &[&dir, "nothing was measured"]);
 }
 
-/// Uses a 12 KiB tmpfs in a private mount namespace.
+/// The full disk is a 12 KiB tmpfs in a private mount namespace.
 #[test]
 fn results_are_printed_when_the_disk_is_full() {
     let script = |dir: &str, server: &str| {

@@ -115,7 +115,7 @@ const CASES: &[Case] = &[
         Zk,
         "--clients 8",
         8.0,
-        // The weights add up to 99.
+        // The workload's weights (20, 2, 2 and 75) add up to 99, so the percentages are slightly higher.
         &[Shares(&[("list", 20.2), ("create", 2.02), ("set", 2.02), ("multi", 75.76)])],
     ),
     case(

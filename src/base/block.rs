@@ -19,7 +19,7 @@ struct Page([u8; PAGE]);
 const POOLED_SIZES: [usize; 6] = [1, 2, 3, 16, 32, 64];
 const POOL_BLOCKS_MAX: usize = 64;
 
-/// The pools are global, because the thread that fills an extent may differ from the thread that drops it.
+/// The free blocks of each pooled size. The pools are global, because one thread may fill an extent and another may drop it.
 static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] = [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
 
 fn lock_pool(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {

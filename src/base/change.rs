@@ -65,7 +65,7 @@ pub enum Verdict {
     Outdated,
     /// An earlier change is still in progress.
     Busy,
-    /// The change has more steps than a plan may have.
+    /// The change needs more than `STEPS_MAX` steps.
     TooManySteps,
 }
 

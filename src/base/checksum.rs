@@ -16,7 +16,7 @@ pub fn hash64(bytes: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
-/// A different hash function for each seed.
+/// Computes a 128-bit hash. Each seed selects a different hash function.
 pub fn hash128_seeded(bytes: &[u8], seed: u64) -> u128 {
     xxhash_rust::xxh3::xxh3_128_with_seed(bytes, seed)
 }

@@ -158,7 +158,7 @@ impl Nanos {
 }
 
 impl BootCount {
-    /// The low bits of a boot count are random.
+    /// The number of low bits of a boot count that are random.
     const RANDOM_BITS: u32 = 20;
 
     /// Returns the next boot count, with incremented high bits and random low bits. Without the random bits, a directory restored

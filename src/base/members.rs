@@ -61,7 +61,7 @@ pub struct Membership {
     pub plan: Plan,
 }
 
-/// The maximum number of members of a configuration; elsewhere sets of nodes are bit masks.
+/// The maximum number of members in a configuration. The limit lets other code store a set of members as a bit mask.
 pub const MEMBERS_MAX: usize = 16;
 
 impl Membership {
@@ -173,7 +173,7 @@ impl Membership {
         config
     }
 
-    /// The configuration as release 0.2.0 reads it.
+    /// Returns a copy without the members' keys. Release 0.2.0 ignores keys, so this is the configuration that it reads.
     pub fn without_keys(&self) -> Membership {
         let mut config = self.clone();
         config.members.iter_mut().for_each(|member| member.key = None);

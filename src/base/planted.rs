@@ -1,8 +1,8 @@
 //! Deliberate bugs, to prove that the simulator finds them. They exist only with the Cargo feature `planted`. Without it, `is`
 //! always returns `false` and the compiler removes the branch.
 //!
-//! Each bug is placed where a programmer would make the mistake: `if planted::is(Bug::AckBeforeFlush) { .. }`. A simulated world
-//! runs on one thread, so the active bug is thread-local.
+//! Each bug is placed where a programmer would make the mistake: `if planted::is(Bug::AckBeforeFlush) { .. }`. A world (one
+//! simulated cluster with its clients) runs on one thread, so the active bug is thread-local.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -29,7 +29,7 @@ bugs! {
     AckBeforeFlush = "ack-before-flush",
     /// Journal: a slot that fails its checksum is treated as never written.
     NackCorruptSlot = "nack-corrupt-slot",
-    /// Journal: recovery ends the log at the first bad checksum, even below the watermark.
+    /// Journal: recovery ends the log at the first bad checksum, even in the part of the log that is known to have been durable.
     CutAtFirstBadSum = "cut-at-first-bad-sum",
     /// Journal: the acknowledgement does not wait for the header copy.
     AckWithoutHeader = "ack-without-header",
@@ -39,7 +39,7 @@ bugs! {
     SkipChainCheck = "skip-chain-check",
     /// Journal: a truncation does not wait for writes in flight.
     LateWriteOnReusedSlot = "late-write-on-reused-slot",
-    /// Journal: a completion of an earlier epoch counts for this one.
+    /// Journal: a write completion from an earlier epoch counts for the current epoch.
     SkipCompletionFence = "skip-completion-fence",
     /// Journal: a failed write is treated as successful.
     ForgiveFailedFlush = "forgive-failed-flush",
@@ -285,9 +285,9 @@ bugs! {
     CheckFromLeaf = "check-from-leaf",
     /// Repair: a peer's current records are accepted, although they may have changed.
     TakeLaterRecords = "take-later-records",
-    /// Delta: removing a leaf does not mark its neighbour as changed.
+    /// Delta transfer: removing a leaf does not mark its neighbour as changed.
     RemoveWithoutTrace = "remove-without-trace",
-    /// Delta: a checkpoint from a peer counts as received before it is fully durable.
+    /// Delta transfer: a checkpoint from a peer counts as received before it is fully durable.
     ReceivedBeforeDurable = "received-before-durable",
     /// Machine: the stored result of a request depends on whether its client waits on this node.
     ResultByWaiter = "result-by-waiter",
@@ -337,13 +337,13 @@ bugs! {
     RandomImportSecret = "random-import-secret",
     /// Start: a node applies nothing until it has contact with a leader.
     ForgetDecided = "forget-decided",
-    /// Move: a linearizable read is served from the copy while the source leads.
+    /// Move: a linearizable read is served from this cluster's copy while the source (etcd) still leads.
     ReadTheCopy = "read-the-copy",
     /// Move: changes are applied although an earlier one is missing.
     FollowOverGap = "follow-over-gap",
-    /// Move: leases expire on the copy.
+    /// Move: this cluster expires leases on its own while it still follows the source.
     ExpireWhileFollowing = "expire-while-following",
-    /// Move: lease timers are not restarted at the switch.
+    /// Move: lease timers are not restarted when this cluster takes over from the source.
     LeadOnOldTimers = "lead-on-old-timers",
     /// Move: the leases are not listed again after the source is fenced.
     SkipLastLeases = "skip-last-leases",
@@ -355,7 +355,7 @@ bugs! {
     FreeUnfed = "free-unfed",
     /// Move: writes are not paused while the source takes over again.
     WriteWhileReturning = "write-while-returning",
-    /// Move: a relayed write is acknowledged before the copy has it.
+    /// Move: a write that was relayed to the source is acknowledged before this cluster's copy contains it.
     AckBeforeCopy = "ack-before-copy",
 }
 
@@ -366,7 +366,7 @@ mod chosen {
     use super::Bug;
 
     thread_local! {
-        /// The variable `QUORATE_BUG` plants a bug in all threads of a process.
+        /// The active bug of this thread. The environment variable `QUORATE_BUG` sets the initial value for all threads.
         static CHOSEN: Cell<Option<Bug>> =
             Cell::new(std::env::var("QUORATE_BUG").ok().and_then(|name| Bug::from_name(&name)));
     }
@@ -406,7 +406,7 @@ impl Bug {
             || self as usize >= Bug::ReadTheCopy as usize
     }
 
-    /// Whether only worlds with ZooKeeper sessions find this bug.
+    /// Whether only simulations with ZooKeeper sessions find this bug.
     pub fn needs_zk_sessions(self) -> bool {
         matches!(
             self,
@@ -425,7 +425,7 @@ impl Bug {
         )
     }
 
-    /// Whether only worlds with etcd clients find this bug.
+    /// Whether only simulations with etcd clients find this bug.
     pub fn needs_etcd_clients(self) -> bool {
         matches!(
             self,
@@ -444,7 +444,7 @@ impl Bug {
         )
     }
 
-    /// Whether only worlds with Consul clients find this bug.
+    /// Whether only simulations with Consul clients find this bug.
     pub fn needs_consul_clients(self) -> bool {
         matches!(
             self,

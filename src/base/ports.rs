@@ -1,7 +1,7 @@
 //! The I/O interfaces of the stages. Only the runtime and the simulator implement them.
 //!
 //! Requests do not block, and their completions arrive through the stage's `on_*` methods. The exceptions are `PageReader` and
-//! `BlockingDisk`, which recovery and the tools use before an event loop runs.
+//! `BlockingDisk`. Recovery and the tools use `BlockingDisk` before an event loop runs.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -58,7 +58,7 @@ pub struct Datagrams {
 }
 
 impl Datagrams {
-    /// `write` must only append bytes.
+    /// Adds a datagram whose content `write` appends to the buffer. `write` must not change the bytes that are already there.
     pub fn push(&mut self, endpoints: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
         self.items.push((endpoints.into(), self.bytes.len()));
@@ -142,7 +142,8 @@ pub trait Net {
     }
     /// Notes that the client has shown valid credentials. A full connection table evicts other clients first.
     fn mark_authenticated(&mut self, _conn: ConnId) {}
-    /// The memory of the connection's TLS session, without a send in flight, or 0. An empty `Bytes` event reports that it has grown.
+    /// Returns the memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An empty `Bytes`
+    /// event signals that this amount has grown.
     fn tls_bytes(&self, _conn: ConnId) -> usize {
         0
     }

@@ -1,11 +1,12 @@
 //! Work accounting for the edge and apply stages. One unit is the time needed to write one byte of a response.
 //!
-//! A stage ends its turn when it has counted `TURN_BUDGET`. The cost search compares these counts with CPU time.
+//! A stage ends its turn when it has counted `TURN_BUDGET`. The search for expensive requests (`src/search`) compares these
+//! counts with CPU time.
 
 /// The budget of one turn: about half a millisecond.
 pub const TURN_BUDGET: usize = 1 << 20;
 
-/// The cost of one call of a session.
+/// The fixed cost of one call into a client's session.
 pub const CALL_COST: usize = 256;
 
 /// The cost of applying one small command.

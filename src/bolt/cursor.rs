@@ -66,7 +66,7 @@ impl<'a, S: Source> Cursor<'a, S> {
     }
 
     /// Returns the next entry, or `None` at the end of the bucket.
-    #[allow(clippy::should_implement_trait)] // The returned entry borrows from the cursor.
+    #[allow(clippy::should_implement_trait)] // The entry borrows from the cursor, which `Iterator` does not allow.
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, Error> {
         if !self.advance()? {
             return Ok(None);

@@ -19,7 +19,7 @@ pub struct Page {
 #[derive(Clone, Debug, Default)]
 pub struct Element {
     pub key: Range<usize>,
-    /// Empty on a branch page.
+    /// The range of the value. It is empty on a branch page.
     pub value: Range<usize>,
     pub is_bucket: bool,
     /// The id of the child page, whose keys start at `key`. Only set on a branch page.

@@ -21,7 +21,8 @@ pub struct Database<S> {
 impl<S: Source> Database<S> {
     /// Opens a database. Reads only the meta pages.
     pub fn open(mut source: S) -> Result<Database<S>, Error> {
-        // Detect a trailing checksum as etcd does. The size of the pages is always a multiple of 512 bytes.
+        // Detect a trailing checksum as etcd does. Pages are a multiple of 512 bytes, so a remainder of 32 bytes must be the
+        // checksum.
         let has_checksum = source.length() % 512 == CHECKSUM_BYTES as u64;
         let length = source.length() - if has_checksum { CHECKSUM_BYTES as u64 } else { 0 };
         let meta = newest_meta(&mut source, length)?;

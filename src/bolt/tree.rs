@@ -70,7 +70,8 @@ struct PageBuilder {
 impl PageBuilder {
     fn add(&mut self, element: Element, key: &[u8], value: &[u8]) {
         let length = self.length.max(HEADER_BYTES) + ELEMENT_BYTES + key.len() + element.value_len;
-        // bbolt requires at least two children in a branch.
+        // When the page first overflows, record how many elements fit. Keep at least two, because bbolt requires two children in
+        // a branch.
         if length > PAGE_BYTES && self.fitting_count == 0 && self.elements.len() >= 2 {
             self.fitting_count = self.elements.len();
         }
@@ -166,7 +167,8 @@ impl TreeBuilder {
         }
         let parent = &mut self.levels[level + 1];
         parent.add(Element { flags: 0, key_len: key.len(), value_len: 0, child }, &key, &[]);
-        // Two elements are held back, so that the last page of a level never has fewer.
+        // Write a full branch only once two more elements follow it, so that the last page of the level has at least two
+        // children.
         if parent.fitting_count > 0 && parent.elements.len() == parent.fitting_count + 2 {
             self.flush_page(level + 1, self.levels[level + 1].fitting_count, pager);
         }

@@ -26,8 +26,8 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Each call is a method and a path, in which "ID" is a placeholder for a segment. The caller provides the calls, because the
-    /// server's route table is in a crate that does I/O.
+    /// Creates a client for these calls. Each call is a method and a path, in which "ID" is a placeholder for a segment. The
+    /// caller provides the calls, because the server's route table is in a crate that does I/O.
     pub fn new(calls: Vec<String>) -> AdminClient {
         AdminClient { calls, responses: ResponseReader::default() }
     }

@@ -90,7 +90,8 @@ fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng
         format!("{name}={}", escaped(&values::random_text(template, rng, dict)))
     };
     let mut parameters = Vec::new();
-    // A request with only one long list has it in its body.
+    // With `list_group`, the request should have only one long list. If it has a JSON body, the list belongs there, so omit the
+    // route's parameters.
     if !route_template.parameters.is_empty()
         && (dict.list_group.is_none() || method == "GET" || !route_template.body.starts_with('@'))
     {

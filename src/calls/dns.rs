@@ -8,7 +8,7 @@ use crate::{Dictionary, RandomClient, ResponseCounts};
 
 /// Queries that `KINDS` does not cover: reverse lookups, and names outside the server's domain.
 const OTHER_KINDS: [&str; 2] = ["reverse", "foreign"];
-/// A, SRV and ANY twice each, then NS, SOA, PTR, TXT, AAAA and AXFR.
+/// The record types to query. A, SRV and ANY appear twice each, followed by NS, SOA, PTR, TXT, AAAA and AXFR.
 const QUERY_TYPES: [u16; 12] = [1, 1, 33, 33, 255, 255, 2, 6, 12, 16, 28, 252];
 /// An EDNS record that allows datagrams of 4,096 bytes.
 const EDNS: [u8; 11] = [0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];

@@ -76,9 +76,10 @@ impl MessageGenerator<'_> {
                     });
                     continue;
                 }
-                // Without a hash the server computes one, which would take most of a search's time.
+                // Nearly always send a hash. Otherwise the server computes one, which would take most of a search's time.
                 _ if field.name == "hashedPassword" && !self.dict.is_hashing_fast => self.rng.chance(0.97).into(),
-                // Requests with many options are rarely valid.
+                // Usually set the key and the first two fields, but few others, because requests with many options are rarely
+                // valid.
                 _ if field.number == 1 || field.name == "key" => self.rng.chance(0.95).into(),
                 _ if field.number == 2 => self.rng.chance(0.7).into(),
                 _ => self.rng.chance(0.2).into(),

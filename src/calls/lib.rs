@@ -16,7 +16,8 @@ use quorate_base::Rng;
 /// text that ends with such a number.
 pub const COUNTER_BASE: u64 = 1_000_000;
 const COUNTER_DIGITS: usize = 7;
-/// Each list of a request belongs to one of this many groups.
+/// Each list of a request belongs to one of this many random groups. `Dictionary::list_group` selects the group whose lists are
+/// long.
 pub const LIST_GROUPS: u64 = 6;
 
 /// The argument values and options for generating calls. Some values refer to objects that exist, and some do not.
@@ -32,7 +33,7 @@ pub struct Dictionary {
     pub is_hashing_fast: bool,
     /// The length of long lists. With 0, all lists are short.
     pub width: usize,
-    /// Exactly the lists of this group are long. Without it, half of all lists are.
+    /// If set, only the lists of this group (see `LIST_GROUPS`) are long. With `None`, half of all lists are long.
     pub list_group: Option<u64>,
     /// A seed for the last element of long lists.
     pub last_element_seed: Option<u64>,

@@ -42,7 +42,7 @@ pub struct NativeClient {
 }
 
 impl NativeClient {
-    /// The native protocol has no credentials, so the account is not used.
+    /// Creates a client. The native protocol has no credentials, so the account is not used.
     pub fn new(_: Account) -> NativeClient {
         NativeClient::default()
     }
@@ -147,7 +147,7 @@ fn kinds() -> impl Iterator<Item = RequestKind> {
 
 fn weight(kind: RequestKind) -> usize {
     match kind {
-        RequestKind::Hello => 1, // A second `Hello` closes the connection.
+        RequestKind::Hello => 1, // Rare, because a second `Hello` closes the connection.
         RequestKind::Write => 24,
         RequestKind::Read | RequestKind::ReadLocal => 10,
         _ => 4,

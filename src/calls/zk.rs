@@ -77,7 +77,8 @@ impl RandomClient for ZkClient {
         while let Ok(Some(frame)) = frames.bytes() {
             remaining = frames.rest().len();
             let mut header = Reader::new(frame);
-            // The first frame opens the session. Watch events and logins have negative ids.
+            // Count only responses to calls and pings. Skip the first frame, which opens the session, and watch events and
+            // logins, which have other negative xids.
             if let (true, Ok(1.. | xid::PING), Ok(_), Ok(code)) =
                 (self.is_ready, header.i32(), header.i64(), header.i32())
             {

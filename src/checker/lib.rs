@@ -39,8 +39,8 @@ pub struct Operation {
     pub client: u32,
     pub register: u32,
     pub request: RegisterOp,
-    /// An operation with an unknown outcome has neither `end` nor `reply`. It may take effect at any time after `start`, or
-    /// never.
+    /// When the client sent the request. An operation with an unknown outcome has neither `end` nor `reply`. It may take effect
+    /// at any time after `start`, or never.
     pub start: u64,
     pub end: Option<u64>,
     pub reply: Option<Reply>,

@@ -19,7 +19,7 @@ macro_rules! operations {
             fn delete(key: &[u8]) -> bool;
             /// Deletes a range of keys.
             fn delete_range(delete: Delete) -> Deleted;
-            /// Returns whether the comparisons succeeded, and the outcomes of the steps that ran.
+            /// Runs a transaction. Returns whether the comparisons succeeded, and the outcomes of the steps that ran.
             fn txn(txn: Txn) -> (bool, Vec<Outcome>);
             /// Removes the history below a revision.
             fn compact(revision: u64) -> ();

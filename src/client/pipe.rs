@@ -214,7 +214,7 @@ impl Pipe {
         result.map(|_| WatchId(id))
     }
 
-    /// After this call the watch delivers no more events.
+    /// Cancels a watch. After this call it delivers no more events.
     pub fn cancel_watch(&mut self, watch: WatchId) -> Result<(), Error> {
         if self.watches.is_live(watch.0) {
             let id = self.next_sessionless_id();
@@ -380,7 +380,7 @@ impl Pipe {
     pub(super) fn wait_for_events(&mut self, deadline: Instant) -> Result<(), Error> {
         self.ensure_connected(deadline)?;
         if self.exchange(deadline).is_err() {
-            self.disconnect(); // The caller repeats this until its own deadline.
+            self.disconnect(); // The caller retries until its deadline, and the next call reconnects.
         }
         Ok(())
     }
@@ -437,7 +437,7 @@ impl Pipe {
                 self.watches.on_ended(header.request_id, error);
             }
             Some(ResponseKind::LeaseExpired) => self.expired_leases.extend(wire::decode_u64(&body)),
-            Some(ResponseKind::Welcome) | None => {} // Unexpected here.
+            Some(ResponseKind::Welcome) | None => {} // Ignore a second welcome and unknown kinds of frames.
         }
     }
 

@@ -100,7 +100,7 @@ impl Worker {
         }
     }
 
-    /// Returns false once the handle has been dropped.
+    /// Handles all queued commands. Returns false once the handle has been dropped.
     fn process_commands(&mut self) -> bool {
         // Clear the flag before draining the queue, so that a command sent after the drain triggers another wake-up.
         self.woken.swap(false, Ordering::SeqCst);

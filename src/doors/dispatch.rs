@@ -120,7 +120,8 @@ macro_rules! lanes {
                 }
             }
 
-            /// Returns false if the turn's budget ran out. The caller must then call again with the same changes.
+            /// Delivers a realm's changes to each door that serves the realm. Returns false if the turn's budget ran out. The
+            /// caller must then call again with the same changes.
             pub fn on_changes(&mut self, index: Index, realm: RealmId, changes: &[u8], sessions: &mut impl AllSessions) -> bool {
                 $(
                     if super::$name::Session::DOOR_ID >= self.resume_door

@@ -35,7 +35,8 @@ pub struct Session {
     is_pending: bool,
 }
 
-/// Parses the first request and returns it with its length. If it is incomplete, `Err` holds the minimum number of bytes needed.
+/// Parses the first request and returns it with its length. The request is `None` if it is unknown or invalid. If it is
+/// incomplete, `Err` holds the minimum number of bytes needed.
 fn parse_request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
     let line_len = bytes.windows(2).position(|end| end == b"\r\n").ok_or(bytes.len() + 1)?;
     let words: Vec<&[u8]> = bytes[..line_len].split(|byte| *byte == b' ').collect();

@@ -1,7 +1,7 @@
 //! A batch is one entry of the log. It has an index, an epoch and any number of commands.
 //!
 //! Peers exchange the same bytes that disks store and the apply stage reads, so all copies of a batch are identical.
-//! Node-specific data, such as the watermark and the batch's location on disk, is kept separately in frames.
+//! Node-specific data, such as the durable index and the batch's location on disk, is kept separately in a `Frame`.
 
 use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, checksum};
 

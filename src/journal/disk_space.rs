@@ -3,13 +3,13 @@
 
 use crate::layout::Params;
 
-/// Superblock, lock file, directory entries, and the file system's overhead for each file.
+/// The space set aside for the superblock, the lock file, directory entries, and the file system's overhead for each file.
 const OVERHEAD_BYTES: u64 = 2 << 20;
 
 /// Segment sizes, largest first. Small directories get small segments, so that their log can be recycled in steps.
 const SEGMENT_SIZES: [u64; 3] = [32 << 20, 16 << 20, 8 << 20];
 
-/// With fewer segments the log would be full before the next snapshot.
+/// The minimum number of segments in the log. With fewer, the log would fill up before the next snapshot.
 const SEGMENTS_MIN: u32 = 7;
 
 /// The maximum planned size of the log. A snapshot is taken before the log reaches it.

@@ -105,6 +105,7 @@ fn create_files(
     };
     disk.create(File::Superblock, FILE_BYTES)?;
     superblock.write(disk)?;
-    // Write two generations at once, so that `choose` needs no special case for a new directory.
+    // Write the second generation right away, so that reading the superblock (`choose`) needs no special case for a new
+    // directory.
     superblock.successor().write(disk)
 }

@@ -30,7 +30,7 @@ pub enum SlotState {
     /// A batch was written here but cannot be read. The node must never report it as absent, because it may have acknowledged the
     /// batch. An intact copy or a proof of absence must come from other members.
     Unknown {
-        /// The slot is above every durable watermark, so it may be an unacknowledged write that was torn by a power loss.
+        /// No record on disk shows that this slot was ever durable, so it may be an unacknowledged write that a power loss tore.
         torn: bool,
     },
 }
@@ -41,7 +41,8 @@ impl Slot {
     }
 }
 
-/// A slot and its location. The location is `None` if only a watermark proves that the batch existed.
+/// A slot and its location. The location is `None` if the only evidence of the batch is a watermark, the durable index recorded
+/// on disk.
 #[derive(Clone, Copy, Debug)]
 pub struct LogEntry {
     pub slot: Slot,
@@ -49,7 +50,7 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    /// The first page after this body.
+    /// The first page after the batch's body, or `None` if its location or header is unknown.
     fn end_page(&self) -> Option<u32> {
         Some(self.location?.page + page_count(self.slot.header?.length))
     }
@@ -80,7 +81,7 @@ pub struct Log {
     /// The log position just before the first retained batch.
     pub start: Base,
     pub entries: VecDeque<LogEntry>,
-    /// Sorted by their first index.
+    /// The segments in use, sorted by their first index.
     pub segments: VecDeque<Segment>,
     pub free_files: VecDeque<u32>,
     /// The number of segment files created so far.
@@ -92,7 +93,7 @@ pub struct Log {
     pub recent_headers: VecDeque<Entry>,
     /// Every batch up to here is on stable media, without gaps or damage. `Store` advances it.
     pub durable: Index,
-    /// The watermark found by recovery. A damaged batch at or below it was once durable.
+    /// The highest index that recovery found recorded as durable. A damaged batch at or below it was once durable.
     pub recovered_watermark: Index,
     /// Every batch up to here is known to be committed. `Store` advances it.
     pub commit: Index,

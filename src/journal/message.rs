@@ -144,7 +144,7 @@ pub enum StoreOut {
     Durable {
         epoch: Epoch,
         up_to: Index,
-        /// See `Log::used_bytes`.
+        /// The segment space consumed since the log was opened. See `Log::used_bytes`.
         used_bytes: u64,
     },
     Truncated {

@@ -18,7 +18,7 @@ use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 use crate::Params;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
-/// Roots and snapshots share one sequence of format versions.
+/// The format version of a root. Roots and snapshots share one sequence of format versions.
 pub const VERSION: u16 = 6;
 const HEADER_BYTES: usize = 40;
 const EXTENT_ENTRY_BYTES: usize = 20;
@@ -29,7 +29,7 @@ pub const EXTENT_MAX: u64 = 256 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub number: u64,
-    /// Covers the whole extent, including bytes that are no longer live.
+    /// The checksum of the whole extent, including bytes that are no longer live.
     pub checksum: u64,
     pub slot: u32,
 }

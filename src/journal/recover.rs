@@ -103,8 +103,8 @@ pub fn open(
     for file in orphan_files {
         disk.remove(file)?;
     }
-    // Repair the frames first, still in the old era. Once a new era begins, every batch needs its own frame. Otherwise the stale
-    // frame of a truncated batch could be taken for it.
+    // Repair the frames before `begin_era` below starts a new era (see `Frame::era`). From then on, every batch needs its own
+    // frame. Otherwise recovery could take the stale frame of a truncated batch for that batch's frame.
     for index in frames_to_repair {
         let write = log.rebuild_frame(index);
         disk.write(write.file, write.offset, &write.block)?;
@@ -136,7 +136,8 @@ pub fn examine(disk: &mut impl BlockingDisk, params: &Params, owner: ExpectedOwn
     plan_recovery(disk, params, owner, false)
 }
 
-/// With `trust_frames`, bodies below the watermark are not read if their frames are intact.
+/// Scans the disk and decides how to recover it, without writing. With `trust_frames`, skips the bodies that have an intact frame
+/// and are known to have been durable.
 fn plan_recovery(
     disk: &mut impl BlockingDisk,
     params: &Params,
@@ -469,7 +470,7 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
     let mut segments: Vec<Segment> = Vec::new();
     for &file in &used_files {
         let file_scan = scan.files.iter().find(|scan| scan.file == file).filter(|scan| scan.sequence > 0);
-        // Slots follow the index, so any batch of the file determines its first index.
+        // Consecutive batches occupy consecutive slots, so the index and slot of any one batch give the file's first index.
         let any_entry =
             verdict.entries.iter().find(|entry| entry.location.is_some_and(|location| location.file == file));
         let (index, slot) = any_entry

@@ -43,7 +43,7 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
         }
     }
 
-    /// Returns `count` pages from `page` on, or fewer at the end of the file.
+    /// Returns `count` pages from `page` on, or fewer at the end of the file. `end` is the file's length in pages.
     pub fn read_pages(&mut self, file: File, end: u32, page: u32, count: u32) -> &[u8] {
         let count = count.min(end.saturating_sub(page));
         let is_buffered = file == self.file && page >= self.start && page + count <= self.start + self.buffered_pages;

@@ -14,7 +14,7 @@ use crate::message::Base;
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
 /// Version 2 added the build that wrote the file.
 const VERSION: u16 = 2;
-/// This offset is the same in every format version.
+/// Where the trailer records the build that wrote the file. This offset is the same in every format version.
 const BUILD_OFFSET: usize = 96;
 
 /// The last page of a snapshot file.

@@ -57,7 +57,8 @@ pub struct Superblock {
     pub segment_bytes: u64,
     pub header_slots: u32,
     pub window_batches: u32,
-    /// Batches up to here were recycled. A change of this field alone does not cause a write.
+    /// The log up to this index has been released so that its segments can be reused. A change of this field alone does not cause
+    /// a superblock write.
     pub recycled_index: Index,
     /// All batches up to this index were once durable, so damage to them is corruption and not a torn write.
     pub watermark: Index,
@@ -194,8 +195,8 @@ impl Superblock {
         })
     }
 
-    /// The `parent_hash` of the next generation. It is the same for both copies. It excludes the members' keys, because release
-    /// 0.2.0 ignores them and must compute the same hash.
+    /// Returns the hash that the next generation stores as `parent_hash`. It is the same for both copies. It excludes the
+    /// members' keys, because release 0.2.0 ignores them and must compute the same hash.
     pub fn hash(&self) -> u128 {
         let hard_state = HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
         let block = Superblock { hard_state, ..self.clone() }.encode(0);

@@ -75,7 +75,8 @@ pub async fn run(shared: &Shared) {
 /// Returns etcd's response to `request`. Reads at `revision`, unless the request specifies its own revision.
 async fn read_from_source(shared: &Shared, queued_at: Nanos, request: &[u8], revision: u64) -> Option<Vec<u8>> {
     let mut request = request.to_vec();
-    // Field 4 is the revision. In protobuf, the last occurrence of a field wins.
+    // Append the revision (field 4) unless the request has a positive one. Appending overrides, because in protobuf the last
+    // occurrence of a field wins.
     if fields(&request).filter(|(field, _)| *field == 4).last().is_none_or(|(_, value)| value.number() as i64 <= 0) {
         put_number(&mut request, 4, revision);
     }

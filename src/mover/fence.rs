@@ -78,7 +78,7 @@ async fn call_auth(
         put_bytes(out, 1, first.as_bytes());
         put_bytes(out, 2, second.as_bytes());
         if method == "UserAdd" && second.is_empty() {
-            put_message(out, 3, |out| put_number(out, 1, 1)); // Sets the user option for no password.
+            put_message(out, 3, |out| put_number(out, 1, 1)); // Field 3 is `UserAddOptions`: set `no_password`.
         }
     });
     let response = shared.call_many(member, &format!("/etcdserverpb.Auth/{method}"), &[&request], ms(5000)).await;
@@ -86,7 +86,7 @@ async fn call_auth(
     Ok(())
 }
 
-/// Creates the users that the seal needs. This is slow, so it runs before writes are paused.
+/// Creates the etcd users that `seal` needs to enable authentication. This is slow, so it runs before writes are paused.
 pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
     let creates_root = match call_auth(shared, member, "UserGet", ["root", ""], IGNORE_NOTHING).await {
         Ok(()) => false,
@@ -132,7 +132,8 @@ pub async fn unseal(shared: &Shared) -> Result<()> {
     disable_auth(shared, member).await?;
     leases::renew(shared, member, &Vec::from_iter(leases::list(shared, member).await?)).await.1?;
     if !shared.move_state().password.is_empty() {
-        // Without root, a late request of a deposed leader cannot enable authentication again.
+        // Delete root if the mover created it. etcd cannot enable authentication without that user, so a late request from a
+        // deposed leader then fails.
         if shared.move_state().created_root {
             call_auth(shared, member, "UserDelete", ["root", ""], "not found").await?;
         }

@@ -70,7 +70,7 @@ pub async fn run(shared: &Shared) {
 
 /// Applies etcd's events until the watch fails.
 async fn watch(shared: &Shared, member: usize) -> Result<()> {
-    // etcd may have been restored from a backup since the last watch.
+    // Invalidate the last verification, because etcd may have been restored from a backup since the last watch.
     shared.leader.borrow_mut().restart_count += 1;
     let (revision, _) =
         (shared.commit(&MoveOp::ClearVerification).await?.revision, shared.source_revision(member).await?);
@@ -210,7 +210,7 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
 }
 
 /// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because the
-/// seal changes it.
+/// mover changes it when it creates its own user on etcd.
 pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
     let (is_enabled, revision) = shared.auth_status(member).await?;
     let view = shared.view();

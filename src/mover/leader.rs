@@ -115,7 +115,8 @@ async fn run_mode(shared: &Shared, mode: Mode) {
     });
     match mode {
         Mode::Idle => std::future::pending().await,
-        // The seal already locks other clients out. If it has been removed, the operator reopened etcd on purpose.
+        // etcd needs no fence, because the mover's password (the seal) already locks other clients out. If the seal has been
+        // removed, the operator reopened etcd on purpose.
         Mode::RollbackClosed if !shared.move_state().password.is_empty() => std::future::pending().await,
         Mode::Loading(_) => {
             shared

@@ -65,8 +65,8 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
     Ok(etcd_leases)
 }
 
-/// Creates the leases that keys of the copy refer to but the copy lacks, because those keys would never expire. Needed when the
-/// move ends without a fence.
+/// Creates the leases that keys of the copy refer to but the copy lacks. Otherwise those keys would never expire. Needed when the
+/// move ends while etcd still accepts writes.
 pub async fn create_missing(shared: &Shared) -> Result<()> {
     if let Ok(member) = shared.best_member() {
         let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.

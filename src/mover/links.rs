@@ -15,7 +15,8 @@ pub type LinkId = u64;
 
 /// The driver stops reading from a dedicated connection that has this much unprocessed input.
 const UNREAD_BYTES_MAX: usize = 8 << 20;
-/// The bytes of incomplete responses to writes on one connection. Beyond that, the call with the largest one fails.
+/// The maximum total size of the partly received responses to writes on one connection. Beyond it, the call with the largest
+/// response fails.
 const RESULTS_MAX: usize = 16 << 20;
 /// A connection that has been silent for this long is closed when a call on it times out.
 const SILENCE_MAX: Nanos = ms(2500);
@@ -55,7 +56,7 @@ impl From<CallError> for String {
 
 #[derive(Default)]
 struct CallInput {
-    /// The call is a write, so a client may have chosen the size of its response.
+    /// Whether the call is a write. A client can make the response to a write very large, so it counts against `RESULTS_MAX`.
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
     bytes: usize,
@@ -100,7 +101,8 @@ pub struct Call {
 }
 
 impl Link {
-    /// Enforces `RESULTS_MAX`.
+    /// Cancels the write with the largest partial response if such responses together exceed `RESULTS_MAX`. Returns the event
+    /// that fails that call.
     fn cancel_largest_write(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;

@@ -110,7 +110,7 @@ pub async fn run(shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-/// Copies the users and roles. etcd reveals password hashes only in a snapshot.
+/// Copies the users and roles. This downloads a whole snapshot, because etcd reveals password hashes nowhere else.
 pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
     commit_users(shared, &mut download(shared, member).await?.0).await
 }

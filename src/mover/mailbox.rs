@@ -117,7 +117,7 @@ impl Mailbox {
         report
     }
 
-    /// Returns the mismatches that `compare` has found, and the seal's password.
+    /// Returns the mismatches that `compare` has found, and the password with which the mover locks other clients out of etcd.
     pub fn sensitive_data(&self) -> Value {
         self.lock().sensitive_data.clone()
     }

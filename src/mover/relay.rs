@@ -75,7 +75,8 @@ impl Relay<'_> {
         match phase {
             Phase::None | Phase::Leading => Some(RelayResult::Retry),
             Phase::Returning if self.request.kind == QUERY => Some(RelayResult::Retry),
-            // The rollback may have been aborted and restarted between two polls of this node.
+            // Do not wait for the phase to change. The rollback may have been aborted and restarted between two polls, so that
+            // this node sees no change.
             Phase::Returning if has_elapsed(ROLLBACK_WAIT_MAX) => Some(RelayResult::Retry),
             Phase::Loading => Some(rejection(Status::Loading)),
             _ if has_elapsed(WAIT_MAX) => Some(rejection(Status::Moved)),
@@ -97,8 +98,8 @@ impl Relay<'_> {
                 })
                 .await?;
             let switches = shared.view().move_state.switches;
-            // Send the token only if the request was authorized with authentication on. Otherwise a late request could pass the
-            // seal, or an unauthenticated request could act as root.
+            // Send the mover's token only if the request was authorized with authentication on. Otherwise a late request could
+            // reach etcd after a switch has locked clients out, or an unauthenticated request could act as root.
             let token = if is_auth_enabled { shared.token.borrow().clone() } else { Vec::new() };
             let failure = match shared.call_once(member, path, messages, &token, WAIT_MAX).await {
                 Ok(responses) => return Ok(SourceResponse { responses, switches }),
@@ -130,8 +131,8 @@ impl Relay<'_> {
         let response = responses.concat();
         let (revision, compacted) =
             (header_revision(&response), if let Op::Compact { revision } = op { revision } else { 0 });
-        // Acknowledge the write only once the copy has its revision. A revision beyond the switch revision came after the fence
-        // and is lost.
+        // Acknowledge the write only once the local copy has its revision. If this cluster has become the primary meanwhile, it
+        // has etcd's revisions only up to `switch_revision`, and a later write is lost.
         let is_copied = || {
             let view = shared.view();
             match view.move_state.switches.wrapping_sub(switches) {

@@ -56,7 +56,8 @@ pub struct ReplayRequest {
     pub revisions: RangeInclusive<u64>,
     pub path: &'static str,
     pub request: Vec<u8>,
-    /// The revision that etcd must confirm before the request is sent, because the compares also hold for some earlier state.
+    /// The revision that etcd must confirm before the request is sent, or 0. It is set if the request's compares alone would let
+    /// it execute too early.
     pub required_revision: u64,
     is_small: bool,
 }
@@ -191,7 +192,7 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
         };
         let end = [&last[..], &[0]].concat();
         let has_put = puts.get(puts.partition_point(|put| **put < *key)).is_some_and(|put| **put < *end);
-        // Limit the visits of the count, because a range that contains other keys may be huge.
+        // Limit how many entries `count` may visit, because a range that contains other keys may be huge.
         let (bounds, mut visits) =
             (RangeParams { revision: previous_revision, ..RangeParams::default() }, 8 * run.len());
         if !has_put && view.count((&key, &end), &bounds, &mut visits) == (run.len() as u64, None) {

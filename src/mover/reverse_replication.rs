@@ -27,8 +27,8 @@ pub async fn run(shared: &Shared) {
     let fence = shared.run_periodically("keeping others out of etcd", ms(1000), async || {
         let (member, fences) = (shared.best_member()?, shared.move_state().fences);
         if !shared.move_state().is_sealed {
-            // etcd has its own users, so relayed writes carry a valid token. Keep the fence up long enough to reject the writes
-            // in flight.
+            // etcd has its own users, so relayed writes carry a valid token, and only the fence (a CORRUPT alarm) stops them.
+            // Keep it up long enough to reject the writes in flight.
             shared.sleep(ms(2000)).await;
             shared.commit(&MoveOp::Sealed).await?;
         }
@@ -63,7 +63,7 @@ pub async fn run(shared: &Shared) {
             _ => Ok(()),
         }
     });
-    // etcd may compact by itself, and the hashes agree only at equal compaction revisions.
+    // Copy any compaction that etcd runs by itself. Verification compares hashes, which agree only at equal compaction revisions.
     let compaction = shared.run_periodically("copying compactions", ms(1000), async || {
         follow::copy_compaction(shared, shared.best_member()?).await
     });

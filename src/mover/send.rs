@@ -59,7 +59,8 @@ impl QueuedRequest {
         Some(match call.peek(|response| (*path != TXN || has_succeeded(response), header_revision(response)))? {
             Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
             Ok((false, revision)) if revision + 1 < first => Ok(0),
-            // A request from a lost connection may have arrived late. The next verification detects any divergence.
+            // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
+            // next verification detects any divergence.
             Ok((false, revision)) if revision >= first => Err(format!("etcd had revision {revision} already").into()),
             Ok(_) => Err(ReplicationError::Diverged(format!(
                 "another client has written to etcd, or a lease has expired there, near revision {first}"

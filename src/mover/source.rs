@@ -11,7 +11,8 @@ use crate::shared::{Result, Shared, join_all, ms};
 
 /// The time limit for an ordinary call.
 pub const CALL_TIMEOUT: Nanos = ms(2000);
-/// The etcd user that the mover creates for the seal.
+/// The etcd user that the mover creates for itself before it enables authentication to lock out other clients (see
+/// `fence::seal`).
 pub const SEAL_USER: &str = "quorate-move";
 /// A key for reads that only need the revision.
 pub const PROBE_KEY: &[u8] = b"quorate-move-probe";

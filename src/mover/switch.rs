@@ -77,7 +77,8 @@ async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
     Ok(())
 }
 
-/// Aborts the switch or rollback in progress. On failure, drops the claim, because the next claim also aborts it.
+/// Aborts the switch or rollback in progress. If that fails, gives up this mover's ownership of the move, because the next
+/// `leader::claim` performs the abort too.
 async fn undo(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::Abort).await.map(drop).inspect_err(|_| shared.leader.borrow_mut().owner = 0)
 }
@@ -178,7 +179,8 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         }
         if needs_seal {
             timed_step(shared, "sealing etcd", fence::seal(shared, member)).await?;
-            // Check only the connection, because the seal may end the watch, which is no longer needed.
+            // Check only that the connection is unchanged, and not the verification. Enabling authentication may end the watch
+            // and so invalidate the verification, but the watch is no longer needed.
             if shared.links.borrow().shared_id(member) != Some(connection.link) {
                 return Err(NOT_VERIFIED.into());
             }

@@ -70,7 +70,7 @@ fn encode_delete(out: &mut Vec<u8>, delete: &Delete) {
     put_flags(out, delete.flags, &[(3, flag::PREV_KV)]);
 }
 
-/// Sets no sort target, because the door always requests key order and sorts the records itself.
+/// Encodes a `RangeRequest`. Sets no sort target, because the door always requests key order and sorts the records itself.
 fn encode_range(out: &mut Vec<u8>, range: &Range) {
     put_bytes(out, 1, &range.key);
     put_bytes(out, 2, &range.end);

@@ -36,7 +36,8 @@ pub struct Connection {
     pub link: LinkId,
 }
 
-/// Returns `None` unless the member is connected and either the watch or reverse replication is running.
+/// The current connection to `member`. `None` unless the member is connected and either the watch or reverse replication is
+/// running.
 fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
     let leader = shared.leader.borrow();
     let link = shared.links.borrow().shared_id(member)?;
@@ -112,7 +113,8 @@ async fn verify(shared: &Shared) -> Result<()> {
     if revision < compact_revision || !has_compacted_to(shared, member, compact_revision).await? {
         return Ok(()); // The secondary has not replayed a compaction yet.
     }
-    // For the compaction revision itself, etcd returns the hash that it stored during that compaction.
+    // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise etcd would return the hash
+    // that it stored during that compaction.
     let requests = members
         .iter()
         .map(|member| fetch_hash(shared, *member, if revision == compact_revision { 0 } else { revision }));

@@ -96,7 +96,7 @@ impl<K: Ord> Throttle<(K, IpAddr)> {
             let suppressed = std::mem::take(&mut line.suppressed);
             if suppressed > 0 {
                 report(&line.text, suppressed);
-                line.window_end = now.plus(WINDOW); // The report counts as a line.
+                line.window_end = now.plus(WINDOW); // The report is itself a log line, so it starts a new window.
             }
             suppressed > 0
         });

@@ -127,7 +127,7 @@ impl Traces {
         });
     }
 
-    /// Records that all batches up to `upto` are durable on `follower`.
+    /// Records that all batches up to and including `upto` are durable on `follower`.
     pub fn on_follower_ack(&mut self, now: Nanos, follower: NodeId, upto: Index) {
         for trace in self.in_flight_upto(upto) {
             let elapsed = now.since(trace.started_at);

@@ -20,9 +20,9 @@ const CONNECTION_CATEGORIES: usize = 4;
 #[derive(Debug)]
 pub struct MemoryAccount {
     limit: usize,
-    /// Requests that a move relays, and responses from other datacenters.
+    /// The budget for requests that a live move relays, and for responses from other datacenters.
     pub forward_budget: Budget,
-    /// The TLS sessions of clients that no edge knows: during the handshake, and after the edge has closed them.
+    /// The budget for TLS sessions that belong to no edge, because they are still in the handshake or the edge has closed them.
     pub handshake_budget: Budget,
     /// The bytes per edge and category. Each edge publishes its values once per turn.
     edges: Vec<CachePadded<[Counter; CATEGORIES.len()]>>,
@@ -71,7 +71,8 @@ impl MemoryAccount {
         }
     }
 
-    /// The bytes that an edge's connections may always hold. All edges and the two budgets share three quarters of the limit.
+    /// The bytes that an edge's connections may always hold. The edges share equally what `forward_budget` and `handshake_budget`
+    /// leave of three quarters of the limit.
     pub(crate) fn guaranteed_bytes(&self) -> usize {
         (self.limit / 4 * 3 - self.forward_budget.used() - self.handshake_budget.used()) / self.edges.len()
     }
@@ -104,8 +105,8 @@ impl AbandonedReads {
         self.0.get(tag as usize).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
-    /// Relaxed ordering is enough. The edge clears a flag before it reuses the tag, and the channel that carries the new read
-    /// orders the two.
+    /// Sets or clears the flag of a read. Relaxed ordering is enough: the edge clears a flag before it reuses the tag, and the
+    /// channel that carries the new read makes that store visible to the apply stage.
     pub(crate) fn set(&self, tag: u32, is_abandoned: bool) {
         if let Some(flag) = self.0.get(tag as usize).filter(|_| self.contains(tag) != is_abandoned) {
             flag.store(is_abandoned, Ordering::Relaxed);

@@ -38,7 +38,7 @@ use crate::snapshots::SnapshotWriter;
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
 /// The cost of one copy-on-write page copy, in commands.
 pub const COMMANDS_PER_COPY: usize = 2;
-/// A batch of this size takes about twenty microseconds to apply.
+/// The size from which a batch counts as large. Such a batch takes about twenty microseconds to apply.
 const LARGE_BATCH_BYTES: usize = 8 << 10;
 /// The bytes of changes that cost as much as one command. This accounts for long commands, such as ending a session with many
 /// ephemerals.
@@ -130,13 +130,14 @@ struct Cursor {
     in_progress: bool,
     /// The offset up to which the commands' data has been prefetched.
     prefetch_offset: usize,
-    /// Whether the command has waited for leaves. Used only by a planted bug.
+    /// Whether the command has waited for table pages to be read from disk. Used only by a deliberate bug that tests the
+    /// simulator.
     has_waited: bool,
 }
 
 impl Apply {
-    /// If there is a base, a snapshot has to be loaded before anything is applied.
-    /// The replicas compare digests every `digest_interval` batches, and after the first command of a node that has started.
+    /// Creates the stage. If `base` is above index 0, a snapshot must be loaded before anything is applied. The replicas compare
+    /// digests every `digest_interval` batches, and after the first command of a newly started node.
     pub fn new(
         machine: Machine,
         node_id: NodeId,
@@ -240,7 +241,7 @@ impl Apply {
         self.loader.is_none() && !self.stateless && !self.halted && self.pending_resets.is_empty()
     }
 
-    /// Whether applying the current batches takes longer than handing requests to the kernel.
+    /// Whether a queued batch is so large that applying it takes longer than handing pending I/O requests to the kernel.
     pub fn has_large_batch(&mut self) -> bool {
         if self.halted {
             return false;
@@ -350,7 +351,7 @@ impl Apply {
                     if self.is_leader {
                         self.machine.on_become_leader(self.ticks);
                     } else if epoch.is_some() {
-                        // This node's time from an earlier epoch may be ahead of the cluster's time.
+                        // Reset the cluster time. The value that this node kept from an earlier epoch may be ahead of the log's.
                         self.ticks = Nanos(0);
                     }
                 }
@@ -403,7 +404,8 @@ impl Apply {
         }
     }
 
-    /// Returns true when the whole batch is applied.
+    /// Applies the commands of `batch` from the cursor on, as far as `budget` allows. Returns true when the whole batch is
+    /// applied.
     fn apply_batch(&mut self, batch: &Batch, budget: &mut usize) -> Result<bool, String> {
         let header = batch.header();
         let mut ctx = ApplyContext {
@@ -454,7 +456,7 @@ impl Apply {
         Ok(true)
     }
 
-    /// Returns false if the command needs another turn.
+    /// Applies one command and collects its changes and its outcome. Returns false if the command needs another turn.
     fn apply_command(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<bool, String> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
         let is_local = origin.node() == self.node_id && origin.boot() == self.boot;
@@ -509,7 +511,7 @@ impl Apply {
             }
             message.changes = changes.clone();
             tx.send(EdgeOut::Outcomes(message));
-            // The next turn is likely to be about as large.
+            // Preallocate the buffers, because the next message is likely to be about as large as this one.
             outcomes.items.reserve(capacity.0);
             outcomes.replies.reserve(capacity.1.min(reads::MESSAGE_BYTES));
         }

@@ -94,7 +94,8 @@ impl<T> Tx<T> {
             .map(|byte_limit| (byte_limit.bytes.load(Ordering::Relaxed), byte_limit.max_bytes))
         {
             Some((bytes, max_bytes)) if bytes > max_bytes => 0,
-            // Apply reserves the last slots for reads. Reporting only those slots reserves the remaining bytes for reads too.
+            // Above half the byte limit, report at most two free slots. The apply stage keeps the last slots for reads, so the
+            // remaining bytes are kept for reads too.
             Some((bytes, max_bytes)) if bytes > max_bytes / 2 => free.min(2),
             _ => free,
         }
@@ -148,7 +149,7 @@ impl<T> Tx<T> {
 
 impl<T> Rx<T> {
     pub fn try_recv(&mut self) -> Option<T> {
-        // Most channels are usually empty, and `pop` needs a full memory barrier to detect that.
+        // Check `is_empty` first. Channels are usually empty, and `pop` needs a full memory barrier to detect that.
         let message = if self.queue.is_empty() { None } else { self.queue.pop() }?;
         if let Some(byte_limit) = &self.byte_limit {
             byte_limit.bytes.fetch_sub((byte_limit.size_fn)(&message), Ordering::Relaxed);

@@ -100,7 +100,7 @@ impl LatencyRecorder {
         }
     }
 
-    /// Returns the time of the next call.
+    /// Publishes the recorded latencies. Returns the time of the next call.
     fn publish(&mut self, now: Nanos) -> Nanos {
         self.flush();
         self.latency.publish(now)
@@ -139,7 +139,7 @@ impl Edge {
         (self.connections.memory.account, self.connections.memory.edge_id) = (account, edge_id);
     }
 
-    /// For `Apply::set_abandoned_reads`.
+    /// The set in which this edge marks the reads of closed connections. Pass it to `Apply::set_abandoned_reads`.
     pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
         self.connections.memory.abandoned.clone()
     }
@@ -168,7 +168,7 @@ impl Edge {
         doors.flat_map(door_latencies).collect()
     }
 
-    /// Requests that a door issues itself are not counted as client latency.
+    /// Records the latency of a client's request. Requests that a door issues itself are not recorded.
     fn record_latency(&mut self, conn: ConnId, op: usize, started_at: Nanos) {
         if conn.slot != INTERNAL_SLOT {
             let door = self.connections.door_of(conn).unwrap_or(NAMES.len());
@@ -192,7 +192,7 @@ impl Edge {
         self.connections.pending.pending_writes().0 + self.connections.pending.read_count() > 0
     }
 
-    /// Describes the main work of this round, to help diagnose a slow round.
+    /// Describes the client that caused the most work in this round of the event loop, to help diagnose a slow round.
     pub fn describe_work(&self) -> String {
         self.connections.describe_work()
     }
@@ -274,7 +274,7 @@ impl Edge {
         Turn { has_more_work: has_more, deadline }
     }
 
-    /// Returns true if more messages may be waiting.
+    /// Handles messages from the order and apply stages. Returns true if more may be waiting.
     fn receive_messages(&mut self) -> bool {
         self.drain_order();
         for _ in 0..MESSAGES_PER_TURN {
@@ -289,7 +289,8 @@ impl Edge {
         true
     }
 
-    /// Needs no per-turn limit, because the channel from order is bounded and its messages are small.
+    /// Handles all messages from the order stage. No per-turn limit is needed, because that channel is bounded and its messages
+    /// are small.
     fn drain_order(&mut self) {
         while let Some(message) = self.channels.from_order.try_recv() {
             self.handle_message(message);
@@ -460,8 +461,9 @@ impl Edge {
         self.connections.with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
     }
 
-    /// The order of sends matters. Local reads go first, so that apply receives them before any later write. Keep-alives go
-    /// before linearizable reads, so that a client that renews a lease and then reads it sees the renewal.
+    /// Sends this turn's requests to the apply and order stages. Local reads go first, so that apply receives them before any
+    /// later write. Keep-alives go before linearizable reads, so that a client that renews a lease and then reads it sees the
+    /// renewal.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
         self.is_backpressured = true;

@@ -72,7 +72,7 @@ pub enum EdgeOut {
     ReadsFailed(Vec<u64>),
     /// The (realm, id) of sessions or leases that received a keep-alive but no longer exist.
     Expired(Vec<(u8, u64)>),
-    /// Memory is short, and these read views keep too much of it.
+    /// Memory is low, and these read views keep too many old pages alive. The edge closes the connections that hold them.
     Revoked(Arc<quorate_doors::RevokedViews>),
     /// The result of a client's `MemberChange`.
     MemberChangeResult {
@@ -158,7 +158,8 @@ pub enum ApplyIn {
         time: Nanos,
         ids: Vec<(u8, u64)>,
     },
-    /// Replace the state with the snapshot at `base`. `is_local` means that the snapshot was on this disk at startup.
+    /// Replace the state with the snapshot at `base`. `root` is set if it is a checkpoint. `is_local` means that the snapshot was
+    /// on this disk at startup.
     Load {
         base: Base,
         length: u64,
@@ -181,7 +182,8 @@ pub enum ApplyIn {
         index: Index,
         slack: Slack,
     },
-    /// A snapshot that apply wrote was read back.
+    /// A snapshot that apply wrote has been read back. `verified` tells whether it was intact. `root` is set for a verified
+    /// checkpoint.
     SnapshotSealed {
         index: Index,
         verified: bool,

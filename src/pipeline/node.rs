@@ -228,7 +228,7 @@ impl CoreStages {
         apply.set_replay_target(peer_state.last_index, tuning.order.snapshot_bytes);
         let member_id = MemberId { id: node, incarnation };
         let mut peers = Peers::new(member_id, cluster, peer_state, peer_from_order, peer_to_order);
-        // Other nodes may connect before order's first turn.
+        // Set the members now, because other nodes may connect before the order stage announces them in its first turn.
         peers.set_members(MemberList::from_replica(order.replica()), order.replica().keys());
         let scrubber = Scrubber::new(tuning.checkpoints.scrub_period, tuning.seed, order.volume());
         let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages, scrubber);

@@ -69,7 +69,7 @@ pub struct OrderLimits {
     pub retained_bytes: u64,
     /// Like `retained_bytes`, for a member that is fetching a snapshot. Both that snapshot and the log after it are retained.
     pub transfer_retained_bytes: u64,
-    /// Batches handed to apply at once.
+    /// The maximum number of batches in one message to the apply stage.
     pub apply_batches_max: usize,
     /// Bytes of the log read ahead of apply.
     pub read_ahead_bytes: usize,
@@ -304,8 +304,8 @@ impl Order {
         Turn { has_more_work: false, deadline }
     }
 
-    /// Flushes the overflow queues, and returns true if all are empty. Overflow occurs because each of a follower's thousands of
-    /// clients can cause a separate message.
+    /// Flushes the overflow queues, and returns true if all are empty. A channel can overflow because a follower may have
+    /// thousands of clients, and each can cause a separate message.
     fn flush_channels(&mut self) -> bool {
         let channels = &mut self.channels;
         let edges = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
@@ -318,7 +318,8 @@ impl Order {
         while let Some(event) = self.channels.peer.1.try_recv() {
             match event {
                 PeerOut::Message { from, key, msg } => {
-                    // Many other callers can make the replica forget the key from the hello.
+                    // Set the sender's key again. The replica learned it from the sender's hello, but may have forgotten it if
+                    // many other nodes have connected since.
                     key.into_iter().for_each(|key| self.replica.set_key(from, key));
                     self.on_message(now, from, msg);
                 }
@@ -551,7 +552,7 @@ impl Order {
             }
             Some(_) if planted::is(Bug::LoseTouches) => {}
             Some(leader) => self.outbox.push((leader, Msg::KeepAlives { ids })),
-            None => {} // Without a leader nothing expires.
+            None => {} // Drop the keep-alives: nothing expires while there is no leader.
         }
     }
 }

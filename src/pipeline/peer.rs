@@ -51,7 +51,7 @@ pub enum PeerIn {
         messages: Vec<(NodeId, Msg)>,
         /// This node's state for future hellos. It is at least as recent as `messages`.
         peer_state: PeerState,
-        /// See `Link::accepts`.
+        /// The number of `PeerOut::Up` events that the order stage had seen when it created `messages`. See `Link::accepts`.
         links_seen: u64,
     },
     /// The addresses of the nodes to keep links to, the member list for joining nodes, and the members' keys.
@@ -63,7 +63,7 @@ pub enum PeerIn {
     },
     /// Request keys from the trusted peers and from the nodes at these members' addresses.
     LookUpKeys(Vec<(NodeId, String)>),
-    /// Close the connections from this node.
+    /// Close the inbound connections from the given node.
     Disconnect(NodeId),
     /// Notify the other members that this node is shutting down.
     Leave,
@@ -123,8 +123,8 @@ pub struct Peers {
     /// Inbound connections that have not identified themselves yet.
     unauthenticated: UnauthenticatedPeers,
     log_throttle: Throttle<Option<IpAddr>>,
-    /// The (boot count, connection sequence) of each peer's newest connection, most recent peer last. An older connection is
-    /// rejected, because it is stale or comes from a data directory restored from an old copy.
+    /// Each peer's newest connection, as (peer, (boot count, connection sequence), key), most recent peer last. An older
+    /// connection is rejected, because it is stale or comes from a data directory restored from an old copy.
     latest_connections: Vec<(MemberId, (BootCount, u64), Option<Fingerprint>)>,
     /// Connections made in this boot.
     connection_count: u64,
@@ -283,7 +283,8 @@ impl Peers {
                 known_sender
                     .inspect(|from| self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64));
                 let result = self.process_bytes(&mut inbound, bytes);
-                // The replica now uses the key of this hello. So older connections must close, even if a message after it is invalid.
+                // If these bytes completed a hello, the replica now uses that hello's key for the sender. Close the sender's
+                // older connections, even if an invalid message followed the hello.
                 if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
                     self.unauthenticated.remove(*conn);
                     self.close_older_connections(from, net);

@@ -116,7 +116,8 @@ fn read_info_once(
     let SealedSnapshot { trailer, base } = snapshot::inspect(disk, cluster, file)?;
     let mut first_page = BlockMut::zeroed(PAGE);
     disk.read(file, 0, first_page.bytes_mut())?;
-    // Read again, so that a transient error cannot make a root look like a snapshot.
+    // If the format is not recognized, read the page again. A transient error must not make a checkpoint root look like a
+    // snapshot.
     if state::format_version(first_page.bytes()).is_none() {
         disk.read(file, 0, first_page.bytes_mut())?;
     }

@@ -161,7 +161,8 @@ impl Stages<'_> {
         turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
     }
 
-    /// Checked at the end of a round, because a stage that ran early may have received input since.
+    /// Whether the order, apply or peer stage has input. This is checked at the end of a round, because a stage that ran early
+    /// may have received input since.
     fn has_pending_input(&self) -> bool {
         let Stages { order, peers, apply, .. } = self;
         let pending = order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())

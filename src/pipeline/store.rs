@@ -60,15 +60,16 @@ pub struct Store {
     outbox: VecDeque<StoreOut>,
     /// A request that must wait for in-flight operations. It blocks all requests behind it.
     blocked_request: Option<StoreIn>,
-    /// Batches waiting to be written, because the disk is busy or the log is full. Other requests overtake them. Promises must
-    /// not wait behind a slow disk's backlog, and a request that frees space may arrive after the batches.
+    /// Batches waiting to be written, because the disk is busy or the log is full. Other requests overtake them for two reasons:
+    /// saving an election promise must not wait behind a slow disk's backlog, and a request that frees space may arrive after the
+    /// batches.
     queue: VecDeque<(Epoch, Batch)>,
     ops: DiskOps,
     in_flight: VecDeque<InFlightBatch>,
     in_flight_bytes: usize,
     /// Incremented by each truncation or log reset. Completions with an older value are stale.
     fence: u32,
-    /// Everything appended up to here is on stable media; damage found at open is not counted.
+    /// All appends up to this index have reached stable media. Unlike the durable index, it does not stop at damaged slots.
     written_index: Index,
     /// The highest index acknowledged to the order stage.
     reported_index: Index,
@@ -107,7 +108,7 @@ struct InFlightBatch {
 }
 
 impl Store {
-    /// `snapshots` are the snapshot files that exist; of two files for one index, the last one is used.
+    /// Creates the stage. `snapshots` lists the existing snapshot files. If two have the same index, the last one is used.
     pub fn new(log: Log, snapshots: Vec<File>, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
         let base = log.superblock().hard_state.base.index;
         let lost_slots = log.slots().filter(|slot| !slot.is_present() && slot.index > base);
@@ -144,7 +145,7 @@ impl Store {
         }
     }
 
-    /// Sets the page files and the roots that exist.
+    /// Sets the existing page files and checkpoint roots, and the scrubber that verifies them.
     pub fn with_pages(self, page_files: PageFiles, scrubber: Scrubber) -> Store {
         Store { pages: Pages::new(self.log.params().extent_bytes(), page_files, scrubber), ..self }
     }
@@ -187,7 +188,7 @@ impl Store {
             | DiskEvent::Removed { token, result } => (token, result.map(|()| None)),
             DiskEvent::Read { token, result } => (token, result.map(Some)),
         };
-        // Completions of tokens that are not in use are stale.
+        // Ignore the completion if its token is stale or the stage has already failed.
         let Some(op) = self.ops.take(token).filter(|_| !self.failed) else { return };
         let result = match op {
             Op::Append { .. } | Op::Superblock if planted::is(Bug::ForgiveFailedFlush) => Ok(result.unwrap_or(None)),
@@ -195,7 +196,7 @@ impl Store {
         };
         let had_events = std::mem::replace(&mut self.has_events, true);
         match (op, result) {
-            // Only the last write of a batch needs a turn.
+            // Request a turn only after the last write of a batch, because there is nothing to acknowledge before that.
             (Op::Append { fence, index }, Ok(_)) => self.has_events = self.on_appended(fence, index) || had_events,
             (Op::Watermark(watermark), Ok(_)) => self.persisted_watermark = self.persisted_watermark.max(watermark),
             (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
@@ -397,7 +398,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns true if that was the last write of this batch.
+    /// Records a completed write of the batch at `index`. Returns false if that batch still has writes in flight.
     fn on_appended(&mut self, fence: u32, index: Index) -> bool {
         // The log has since been truncated or reset, so this completion is stale.
         if fence != self.fence && !planted::is(Bug::SkipCompletionFence) {
@@ -479,7 +480,7 @@ impl Store {
     fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
         let index = batch.index();
         if !self.unknown_slots.contains(&index) {
-            // Already intact, or no longer part of the log. Report it only if the log has this very batch.
+            // The slot is already intact or has left the log. Report it as repaired only if the log holds this very batch.
             if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header())) {
                 self.outbox.push_back(StoreOut::Repaired { index });
             }

@@ -27,7 +27,7 @@ pub struct VolumeStats {
     pub log_bytes: Counter,
     /// 1 while the state of a peer is being received.
     pub is_receiving: Counter,
-    /// An atomic instead of a `Counter`, because several threads write it.
+    /// The number of blocking reads. It is an atomic instead of a `Counter`, because several threads write it.
     pub blocking_reads: AtomicU64,
     /// `DamagedLeaves::reported` is not empty.
     pub has_damage_reports: AtomicBool,

@@ -12,8 +12,8 @@ fn check_key_length(key: &[u8]) -> Result<(), Status> {
 }
 
 impl ArchivedWrite {
-    /// The edge runs this check before it admits a command to the log. `apply` checks each operation again, but not the total
-    /// number of steps, because replicas of different releases must agree.
+    /// Validates each operation and the total number of steps. The edge calls this before it admits a command to the log. `apply`
+    /// checks each operation again, but not the total, because replicas of different releases must reach the same result.
     pub fn check(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| op.check(1))
@@ -38,7 +38,8 @@ impl ArchivedWrite {
 }
 
 impl ArchivedOp {
-    /// `level` is the current feature level. From level 2 on, only the door checks a transaction for duplicate keys.
+    /// Validates this operation under the rules of feature level `level`. From level 2 on, it does not look for duplicate keys in
+    /// a transaction, and leaves that to the door.
     pub fn check(&self, level: u16) -> Result<(), Status> {
         match self {
             ArchivedOp::Put(put) => put.as_put_ref().check(),
@@ -105,8 +106,9 @@ impl ArchivedTxn {
         if visited.contains(&false) { Err(Status::Malformed) } else { Ok(()) }
     }
 
-    /// etcd's rule: a branch must not put a key twice, or put a key that it deletes. etcd overlooks deletions without an upper
-    /// bound, and a nested transaction that deletes a key that an earlier one puts. A key then changes twice in one revision.
+    /// Checks etcd's rule that a branch must not put a key twice, or put a key that it deletes. Like etcd, it overlooks deletions
+    /// without an upper bound, and a nested transaction that deletes a key that an earlier one puts. In those cases, a key
+    /// changes twice in one revision.
     fn check_keys(&self) -> Result<(), Status> {
         let root = &self.nodes[0];
         [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.write_set(branch).map(|_| ()))
@@ -141,7 +143,8 @@ impl ArchivedTxn {
         [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.strict_write_set(branch).map(|_| ()))
     }
 
-    /// `budget` limits the operations at this level. The recursion ends because nodes refer only to later nodes, each once.
+    /// Validates the node at `index` and its nested nodes, and marks the nested nodes in `visited`. `budget` limits the
+    /// operations at this level. The recursion ends because nodes refer only to later nodes, each once.
     fn check_node(&self, index: usize, budget: usize, visited: &mut [bool]) -> Result<(), Status> {
         let node = &self.nodes[index];
         let width = node.compares.len().max(node.then.len()).max(node.otherwise.len());
@@ -167,7 +170,8 @@ impl ArchivedTxn {
         Ok(())
     }
 
-    /// The two branches of a nested node are mutually exclusive, so they may change the same key.
+    /// Collects the keys that `branch` may change, and fails if a key could change twice. The two branches of a nested node are
+    /// mutually exclusive, so they may change the same key.
     fn strict_write_set<'a>(&'a self, branch: &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status> {
         let mut writes = WriteSet::default();
         for step in branch {

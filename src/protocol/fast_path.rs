@@ -259,7 +259,7 @@ mod tests {
             for _ in 0..20 {
                 let mut mutated = [write.clone(), range.clone()];
                 for bytes in &mut mutated {
-                    // The numbers and pointers lie at the end.
+                    // Flip a bit near the end of the archive, where the numbers and pointers are.
                     let tail = rng.between(1, (bytes.len() as u64).min(70)) as usize;
                     let offset = bytes.len() - tail;
                     bytes[offset] ^= 1 << rng.below(8);

@@ -64,8 +64,9 @@ pub const UPDATE: u8 = 8;
 /// needs read permission for that range. Otherwise the user must be root.
 pub const READ_VIEW: u8 = 0xf1;
 
-/// Returns what follows `READ_VIEW`, if the query requests a read view. An ordinary query begins with its key, which may begin
-/// with the same byte. Such a query is invalid without that byte.
+/// Returns what follows `READ_VIEW`, if the query requests a read view. The first byte alone does not decide this, because an
+/// ordinary query begins with its key, which may begin with the same byte. The rest must therefore be empty or a valid query. An
+/// ordinary query is invalid without its first byte.
 #[inline]
 pub fn strip_view_prefix(query: &[u8]) -> Option<&[u8]> {
     query.strip_prefix(&[READ_VIEW]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())

@@ -34,7 +34,8 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds both branches of a nested transaction, by etcd's rule.
+    /// Adds both branches of a nested transaction. Fails if either puts a key that this set already puts or deletes. Like etcd,
+    /// it does not check the branches' deletions.
     pub fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Status> {
         let conflicts = |key: &&&'a [u8]| self.puts.contains(**key) || self.is_deleted(key);
         let mut else_only_puts = otherwise.puts.iter().filter(|key| !then.puts.contains(**key));

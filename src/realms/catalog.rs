@@ -107,7 +107,7 @@ impl Catalog {
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
-    /// Continues the steps of a command whose reply has no body.
+    /// Runs one turn of the command's queued steps. When none remain, ends the command and writes an `Ok` reply without a body.
     fn finish(&mut self, effects: &mut Effects) -> Progress {
         let mut steps_left = execution::STEPS_PER_TURN;
         if !self.run_steps(&mut steps_left) {

@@ -46,12 +46,12 @@ pub const RESULT_MAX: usize = 16 * 1024;
 /// The limit on the total size of stored results. Further results are not stored.
 pub const RESULTS_MAX: usize = 64 << 20;
 pub const SESSIONS_MAX: usize = 100_000;
-/// A shorter TTL would expire sessions during a leader change.
+/// The minimum TTL of a session. A shorter one would expire sessions during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
 pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
 /// If more sessions than this have changed, `end_batch` copies them into the table. That takes about 0.1 ms.
 const DIRTY_MAX: usize = 256;
-/// The number of boots remembered per node. A boot's commands are applied before those of the next boot, or never.
+/// The number of boots remembered per node, in order to reject commands from a boot that a later one has replaced.
 const BOOTS_MAX: usize = 64;
 /// The encoded length of a result that was not stored.
 const LOST_RESULT_LEN: u32 = u32::MAX;
@@ -380,7 +380,7 @@ impl Core {
         }
     }
 
-    /// Like `request`, without side effects.
+    /// Like `lookup_request`, but does not renew the session or update the metrics.
     pub(crate) fn find_request(&self, session: u64, request: u64) -> RequestState<'_> {
         self.sessions.get(&session).map_or(RequestState::Rejected(Status::SessionExpired), |entry| entry.find(request))
     }

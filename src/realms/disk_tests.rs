@@ -66,7 +66,7 @@ impl Stream {
         }
     }
 
-    /// Checks the bytes that were read since the last call.
+    /// Asserts that less than 16 MiB were read since the last call.
     pub fn end_turn(&self) {
         let bytes_read = self.bytes_read.swap(0, Ordering::Relaxed);
         assert!(bytes_read < 16 << 20, "one turn has read {} MiB", bytes_read >> 20);

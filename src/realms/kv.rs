@@ -75,7 +75,8 @@ const QUERY_BASE_VISITS: usize = 2;
 const DELETES_PER_TURN: usize = 250;
 /// Changes that one `COMPACT_STEP` command frees.
 const FREES_PER_STEP: usize = 250;
-/// The number of pending `COMPACT_STEP` commands: enough to keep freeing while one is being replicated.
+/// The maximum number of proposed but unapplied `COMPACT_STEP` commands. It is enough to keep freeing while one is being
+/// replicated.
 const COMPACT_STEPS_MAX: u32 = 4;
 /// Lack of disk space never lowers the history's budget below this size.
 const HISTORY_MIN: u64 = 2 << 20;
@@ -350,7 +351,7 @@ impl Realm for Kv {
         (table == KEYS).then_some(|_, record| (!store::split_record(record).1.is_live()).then_some(0))
     }
 
-    /// Every query finishes in one turn. The client continues a partial reply with another query.
+    /// Executes a query in a single turn. If the reply is partial, the client continues with another query.
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let (start_len, mut visits) = (out.len(), VISITS_PER_TURN);
         self.execute_query(query, &mut visits, out);
@@ -454,8 +455,8 @@ impl Realm for Kv {
         Ok(())
     }
 
-    /// Keep-alives carry no user, so they renew nothing once authentication is enabled. Leases then need `RENEW`, which checks
-    /// permissions.
+    /// Renews a lease's timer. With authentication enabled, it returns true without renewing, because a keep-alive carries no
+    /// user. Leases then need `RENEW`, which checks permissions.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.latest_time = self.latest_time.max(now);
         (self.auth.is_enabled() && !planted::is(Bug::RenewBeforeRights)) || self.timers.renew(id, now)

@@ -58,7 +58,7 @@ pub enum ApplyResult {
     Done,
     /// The command needs another turn. Call `apply` again with the same command.
     Pending,
-    /// The command was a duplicate, out of order, or fenced. It has no effect and no reply.
+    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. It has no effect and no reply.
     Dropped(Admission),
 }
 
@@ -484,8 +484,8 @@ impl Machine {
         for (id, realm) in self.realms_mut() {
             realm.poll_due_commands(now, limit - count, &mut commands);
             for (kind, payload) in commands.drain(..) {
-                // Release 0.2.0 denies `INTERNAL_USER`, so at older levels some members would skip a compaction that the others
-                // apply.
+                // Use `INTERNAL_USER` only from `CHECKPOINT_LEVEL` on. At older levels a member may run release 0.2.0, which
+                // denies that user and would skip a compaction that the others apply.
                 let principal = if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::INTERNAL_USER } else { 0 };
                 Envelope { realm: id as u8, kind, principal, ..Envelope::default() }.write(&payload, out);
                 count += 1;

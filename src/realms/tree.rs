@@ -1,8 +1,8 @@
 //! The tree realm: znodes and sessions with ZooKeeper's semantics. Start with [`Tree`].
 //!
-//! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's ids followed by the client's
-//! unchanged record. A reply is the part of the response after the xid (`zxid i64, err i32, body`). `read::Query` encodes
-//! queries. The realm does not store watches: it reports `changes`, and the edges fire the watches.
+//! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's authenticated ids followed by the
+//! client's unchanged record. A reply is the part of the response after the xid (`zxid i64, err i32, body`). `read::Query`
+//! encodes queries. The realm does not store watches: it reports `changes`, and the edges fire the watches.
 //!
 //! Every write takes one zxid, even if it fails. Moving a session, announcing an address, and setting the secret or the
 //! settings take none.
@@ -237,12 +237,12 @@ impl Realm for Tree {
 
     fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
         self.prefetch_command(command, prefetch);
-        false // Quotas and sequential names may require further znodes.
+        false // The set may be incomplete: quotas and sequential names may need further znodes.
     }
 
     fn request_query_leaves(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
         self.prefetch_query(query, prefetch);
-        false // A session must receive its responses and events in zxid order.
+        false // No overtaking: a session must receive responses and events in zxid order.
     }
 
     fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {

@@ -29,7 +29,8 @@ const NODES: usize = 0;
 const EXPIRIES: usize = 1;
 const EVENTS: usize = 2;
 
-/// The limits of the event history. The count is etcd's. The oldest events are dropped first, and the newest is always kept.
+/// The limits of the event history. etcd keeps the same number of events. The realm drops the oldest events first and always
+/// keeps the newest.
 const EVENTS_MAX: u64 = 1000;
 const EVENT_BYTES_MAX: u64 = 32 << 20;
 /// The maximum number of nodes removed in one turn.
@@ -43,11 +44,11 @@ pub struct V2 {
     tables: [Table; 3],
     /// The index of the last change, which equals that of the newest event.
     index: u64,
-    /// The key prefix of the directory being removed.
+    /// The key prefix of the directory that is being removed, which can take several turns. `None` if no removal is in progress.
     removal_prefix: Option<Vec<u8>>,
     /// The time of the last command. It is not part of the replicated state, since that command may have changed nothing.
     latest_time: Nanos,
-    /// On the leader, expiries before this key of `EXPIRIES` have been proposed.
+    /// A position in `EXPIRIES`. The leader has already proposed an `EXPIRE` command for each key before it.
     expiry_cursor: Vec<u8>,
     counts: Cell<ActionCounts>,
 }

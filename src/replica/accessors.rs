@@ -13,7 +13,7 @@ impl Replica {
         self.options.clone()
     }
 
-    /// Whether the state must come from a peer.
+    /// Whether this node has lost the snapshot at the base of its log, and must fetch the state from a peer.
     pub fn is_stateless(&self) -> bool {
         self.snapshots.is_stateless()
     }

@@ -80,7 +80,8 @@ impl Replica {
                 format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
             });
         }
-        // A removed member may have the last copy of a lost batch. The batch's hash can be forged, so the operator must trust it.
+        // Accept a copy of a lost batch even from a removed member, which may have the last one. A batch's hash can be forged, so
+        // if this node verifies keys, the operator must have listed the sender as a trusted peer.
         let is_repair = matches!(msg, Msg::BatchResponse { batch } if self.log.can_repair_with(batch));
         if is_repair && (!self.verifies_keys() || self.is_trusted_peer(now, sender)) {
             return true;
@@ -169,8 +170,8 @@ impl Replica {
         false
     }
 
-    /// Like `reject`, but also requests a confirmation. It logs only if that is overdue, because every new member begins
-    /// unconfirmed.
+    /// Like `reject`, but also asks other nodes to confirm the sender's membership. Logs the rejection only once their responses
+    /// are overdue, because every new member begins unconfirmed.
     fn reject_unconfirmed(&mut self, now: Nanos, sender: MemberId, reason: &str) -> bool {
         if self.query_membership(now) {
             return self.reject(now, sender, || reason.into());
@@ -179,9 +180,9 @@ impl Replica {
         false
     }
 
-    /// Detects that this node has been removed. A removed node may never learn that its removal was committed, so it also trusts
-    /// a majority of the other voters in its configuration. Non-members do not count, because under `quorate etcd` a removal
-    /// terminates the process.
+    /// Detects that this node has been removed. A removed node may never learn that its removal was committed, so it also
+    /// believes a majority of the other voters if their configurations omit it. It ignores reports from non-members, because
+    /// under `quorate etcd` a false report would terminate the process.
     pub(super) fn detect_removal(&mut self) {
         let (self_id, local_position) = (self.member_id(), self.config_position());
         let confirms_removal = |voter: &Member| {

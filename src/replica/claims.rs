@@ -14,7 +14,7 @@ use quorate_base::{Epoch, Fingerprint, Member, MemberId, Membership, Nanos, Node
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
-/// The time that other nodes have for their responses, and the time after which those expire, in election timeouts.
+/// How long a membership query waits for responses, and how long queries and responses stay valid. Both are in election timeouts.
 const RESPONSE_WAIT_TIMEOUTS: u64 = 2;
 const QUERY_TTL_TIMEOUTS: u64 = 10;
 
@@ -39,9 +39,9 @@ pub(super) struct MembershipClaims {
     has_joined: bool,
     /// Whether any trusted peer has reported keys. `None` until one has responded.
     cluster_has_keys: Option<bool>,
-    /// The time of the latest report of each trusted peer, its key and its members.
+    /// The latest report of each trusted peer: its address, the time of the report, its key, and the members that it knows.
     trusted_reports: Vec<(String, Nanos, Option<Fingerprint>, Membership)>,
-    /// The keys at the addresses of the members without a recorded key.
+    /// For each member without a recorded key: its id, its address, and the key that this node got by dialling that address.
     dialled_keys: Vec<(NodeId, String, Option<Fingerprint>)>,
 }
 
@@ -53,7 +53,8 @@ struct MembershipQuery {
 }
 
 impl Replica {
-    /// Whether this node is no founder, and its log has not yet reached a configuration with its incarnation.
+    /// Whether this node is still joining: it is not a founding member, and its log has not yet reached a configuration with its
+    /// incarnation.
     pub fn is_joining(&self) -> bool {
         !self.admission.claims.has_joined
     }
@@ -91,13 +92,15 @@ impl Replica {
         }
     }
 
-    /// At the start: a founder has its configuration from the operator.
+    /// At startup, marks this node as joined if any of its configurations lists it as a voter. This covers founding members,
+    /// which get their configuration from the operator.
     pub(super) fn detect_founder(&mut self) {
         let member_id = self.member_id();
         self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
     }
 
-    /// Forgets what the log now records, so that it does not outlast a member's removal.
+    /// Updates `has_joined`, and drops the accepted leader and the dialled keys once the log records them. Otherwise they would
+    /// still vouch for a member after its removal.
     pub(super) fn update_claims(&mut self) {
         let mut claims = std::mem::take(&mut self.admission.claims);
         let is_recorded = |config: &Membership, node: MemberId| {
@@ -144,7 +147,7 @@ impl Replica {
     pub(super) fn check_key(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> Result<(), &'static str> {
         if !self.verifies_keys() {
             if self.is_joining() {
-                self.query_membership(now); // The first report may have come from a node that does not have the keys yet.
+                self.query_membership(now); // Ask again: the node that reported no keys may not have them yet.
             }
             return Ok(());
         }

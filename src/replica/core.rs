@@ -71,7 +71,7 @@ pub enum Effect {
     LookUpKeys {
         members: Vec<(NodeId, String)>,
     },
-    /// Close the connections from this node. It then sends again what was ignored before its key was known.
+    /// Close the connections from this peer. The peer then resends the messages that were ignored before its key was known.
     Disconnect(NodeId),
     /// A line for the operator's log.
     Log(String),

@@ -26,8 +26,8 @@ pub(super) struct DataLoss {
 }
 
 impl DataLoss {
-    /// Whether this node may lead without a state because no voter is electable. It leads only until a node with a state has its
-    /// log.
+    /// Whether this node may lead although it has lost its snapshot, because no voter is electable. It leads only until it has
+    /// replicated its log to a node that has a state.
     pub fn allows_stateless_leader(&self) -> bool {
         self.allows_stateless_leader
     }
@@ -99,7 +99,8 @@ impl Replica {
             (self.data_loss.deadlock, self.data_loss.allows_stateless_leader) = (None, false);
             return;
         }
-        // A stateless node must lead if the only node with a state has too short a log to be elected (seed 5100002789).
+        // A node that has lost its snapshot must lead if the only node with a state has too short a log to be elected (seed
+        // 5100002789).
         let base = self.log.base().index;
         self.data_loss.allows_stateless_leader =
             self.is_stateless() && received().any(|report| report.is_intact() && report.last_entry.index >= base);

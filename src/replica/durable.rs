@@ -164,7 +164,7 @@ impl Replica {
         let peer_index = self.peers.iter().position(|peer| u64::from(peer.id.0) == request_id);
         match peer_index {
             Some(peer_index) => {
-                // The log may have changed since the request.
+                // Keep only the batches that still match the log, which may have changed since the request.
                 let valid_prefix =
                     batches.iter().take_while(|batch| self.log.chain(batch.index()) == Some(batch.chain()));
                 let valid_prefix = valid_prefix.count();

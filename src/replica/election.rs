@@ -18,7 +18,7 @@ use crate::{LastEntry, Msg, Vote};
 pub(super) struct Ballot {
     pub epoch: Epoch,
     pub responses: Vec<VoterResponse>,
-    /// The slot to which `VoterResponse::slot` refers.
+    /// The index of the batch that the candidate has lost. Each `VoterResponse::slot` reports on this index.
     pub lost_index: Option<Index>,
     /// Whether this election requests only promises and no votes.
     pub resolve_only: bool,
@@ -193,7 +193,8 @@ impl Replica {
         }
         self.send(from, Msg::PreVoteResponse { epoch, granted });
         if !granted && remote < local && is_campaigning {
-            // Request its vote again. It may have rejected the earlier request while it still followed a leader.
+            // This node is the better candidate, so request the sender's vote again. The sender may have rejected the earlier
+            // request while it still followed a leader.
             self.request_vote(from);
         }
     }
@@ -248,7 +249,7 @@ impl Replica {
         let self_id = self.member_id();
         let has_own_vote =
             |ballot: &Ballot| ballot.responses.iter().any(|response| response.from == self_id && response.granted);
-        // If this node campaigned without a state, it may have learnt since that a voter has one.
+        // Check eligibility again. If this node campaigned without a state, it may have learnt since that another voter can lead.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
         if matches!(&self.state, State::Candidate(ballot) if !ballot.resolve_only && has_own_vote(ballot))
             && is_eligible
@@ -272,7 +273,8 @@ impl Replica {
         }
         let is_vote_available = self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
         let is_leaderless = matches!(self.state, State::Follower { leader: None });
-        // The lease may bind this node even in this epoch, if another message of the epoch came first.
+        // Check the old leader's lease again. Another message may already have raised the epoch, so that the check above was
+        // skipped.
         let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
         let granted = epoch == self.promised() && !resolve_only && can_vote && self.is_up_to_date(last_entry);
         if granted && self.promise.vote_for(now, from) {

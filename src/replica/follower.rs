@@ -62,13 +62,15 @@ impl Replica {
             return;
         }
         self.follower.on_leader_commit(commit);
-        // Also request a snapshot after a stalled install, because the source may have deleted that snapshot.
+        // A node that has lost its state requests a snapshot. It asks again if the install has stalled, because the source may
+        // have deleted the snapshot that it offered.
         if self.is_stateless() && !self.is_installing(now) {
-            // A snapshot below the log's base would leave a gap.
+            // Ask for a snapshot at or above the log's base. An older one would leave a gap before the log.
             self.send(from, Msg::SnapshotRequest { epoch, above: self.log.base().index.prev() });
         }
         if self.disk.is_truncating() || self.is_installing(now) {
-            // When the operation completes, `report_log_end` notifies the leader where to resume.
+            // Append nothing for now. When the truncation or install completes, `report_log_end` tells the leader where to
+            // resume.
             self.keep_fetch_alive();
             let lease_ms = self.lease_ms();
             return self.send(from, Msg::HeartbeatResponse { epoch, read_round, lease_ms });
@@ -79,8 +81,8 @@ impl Replica {
             let hint_epoch = self.log.epoch(hint).unwrap_or_default();
             return self.send(from, Msg::AppendRejected { epoch, read_round, hint, hint_epoch });
         }
-        // Batches covered by the local snapshot are committed, so they match the leader's. The leader may have missed the report
-        // of an install.
+        // `prev` may lie below the base if the leader has not learnt that this node installed a snapshot. The batches up to the
+        // base are committed, so they match the leader's too.
         self.follower.advance_verified(prev.index.max(self.log.base().index));
         for batch in batches {
             let frees_space = batch.has_flag(flag::EPOCH_START) || batch.has_flag(flag::SNAPSHOT);

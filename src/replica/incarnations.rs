@@ -48,7 +48,7 @@ impl Incarnations {
         self.0.iter().filter_map(|(node, state)| Some((*node, state.advertised.as_ref()?)))
     }
 
-    /// The newest feature level that its build knows, or 0 if it has not connected.
+    /// The newest feature level that the build of `node` supports, or 0 if `node` has not connected.
     pub fn max_level(&self, node: MemberId) -> u16 {
         self.0.get(&node).map_or(0, |state| state.max_level)
     }
@@ -106,11 +106,13 @@ impl Replica {
         self.incarnations.0.entry(node).or_default()
     }
 
-    /// A node has connected, and has proved this key. Returns an error if this node rejects its messages.
+    /// Handles the hello of a node that has authenticated with `key`. Returns an error if `peer_state` shows that the node's disk
+    /// was rolled back. Its messages are then rejected.
     pub fn on_hello(&mut self, node: MemberId, peer_state: PeerState, key: Option<Fingerprint>) -> Result<(), String> {
         let state = self.incarnation_state(node);
         if state.key != key {
-            *state = IncarnationState { key, ..IncarnationState::default() }; // An impostor's values must not count against the member.
+            // The earlier values may be an impostor's, so forget them.
+            *state = IncarnationState { key, ..IncarnationState::default() };
         }
         let PeerState { boot, promised, last_index, max_level } = peer_state;
         state.max_level = max_level;
@@ -204,8 +206,8 @@ impl Replica {
             .filter(|peer| peer.incarnation.is_some_and(|incarnation| member.has_incarnation(incarnation)))
     }
 
-    /// Whether this incarnation is in any active configuration of its log. The newest configuration alone cannot revoke the vote,
-    /// because it may never be committed.
+    /// Whether this node may vote, which it may while any configuration still in effect contains its incarnation. The newest
+    /// configuration alone cannot revoke that right, because it may never be committed.
     pub(super) fn can_vote(&self) -> bool {
         self.is_active_member(self.member_id())
     }

@@ -139,7 +139,7 @@ impl Replica {
             return self.report_log_end(); // The offered snapshot is not needed.
         }
         if !self.snapshots.can_fetch(now, base) {
-            return; // The sender repeats its offer.
+            return; // Ignoring the offer is safe, because the sender repeats it.
         }
         match &mut self.install {
             // The same snapshot, perhaps from a new leader: the bytes are identical, so continue the fetch.
@@ -322,7 +322,7 @@ impl Replica {
     /// local snapshot is deleted until another one has loaded, because this build or machine may be at fault.
     pub fn on_load_failed(&mut self, now: Nanos, base: Index, reason: &str) {
         let has_other_voters = self.config().voters().any(|member| member.id != self.options.node_id);
-        // A new member knows no voters until its log reaches a configuration. Their leader will contact it.
+        // Do not halt a new member whose configuration is still empty. Other voters exist, and their leader will contact it.
         if !has_other_voters && !self.config().members().is_empty() && self.install.is_none() {
             self.effects.push(Effect::Halt(format!(
                 "{reason}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, or \

@@ -28,7 +28,7 @@ impl Replica {
         keys
     }
 
-    /// Whether the leader knows keys that the configuration lacks. Used only while no plan is in progress.
+    /// Whether the leader knows keys that the configuration lacks. Used only while no membership change is in progress.
     pub(super) fn has_unrecorded_keys(&self) -> bool {
         self.config().members().iter().any(|member| self.unrecorded_key(member, true).is_some())
     }

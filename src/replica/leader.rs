@@ -302,8 +302,8 @@ impl Replica {
             if position > first && quorum_index < *index {
                 break;
             }
-            // A configuration entry also needs a majority of the previous configuration. There a replaced disk still counts as a
-            // voter, although it cannot respond.
+            // Stop before the next configuration's entry, which needs a majority of both that configuration and this one. A
+            // member whose disk was replaced still counts as a voter in this one, although it cannot respond.
             new_commit = new_commit.max(next.map_or(quorum_index, |next| quorum_index.min(next.prev())));
             if next.is_some_and(|next| quorum_index < next) {
                 break;

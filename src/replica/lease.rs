@@ -4,9 +4,8 @@
 //! read round is *bound*. It neither campaigns nor votes for one election timeout after the leader's message, even if it learns
 //! that the leader has died. A restarted node does not know its last contact, so it waits equally long. Each response states how
 //! long its sender is bound, which is zero with the lease off, so settings may differ between nodes. Once a majority has
-//! acknowledged a round, the lease lasts for three quarters of their shortest election timeout, counted from when the round was
-//! *sent*.
-//!
+//! acknowledged a round, the lease lasts for three quarters of their shortest election timeout. That time counts from when the
+//! leader sent the round.
 //! There are two hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore
 //! checks the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
 //! leader's message. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up when it
@@ -34,7 +33,8 @@ pub(super) struct Lease {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
     time: Nanos,
-    /// `time` was read at the start of the turn and may predate the contact. The next later clock reading replaces it.
+    /// Whether `time` is provisional. It was read at the start of the turn and may predate the contact, so the next later clock
+    /// reading replaces it.
     needs_timestamp: bool,
 }
 
@@ -58,7 +58,7 @@ impl Replica {
         self.options.timing.lease && self.config().majority() > 1
     }
 
-    /// How long a response to the leader binds this node, in milliseconds.
+    /// How long this node refuses to campaign or vote after a message from the leader, in milliseconds. Zero if leases are off.
     pub(super) fn lease_ms(&self) -> u32 {
         if self.is_lease_enabled() { self.options.timing.election_timeout.as_millis() as u32 } else { 0 }
     }
@@ -156,7 +156,7 @@ impl Replica {
             }
             let revoked = state.lease.revoked || permanently;
             state.lease = Lease { revoked, ..Lease::default() };
-            state.next_read_round(); // Former voters may still acknowledge the round that was already sent.
+            state.next_read_round(); // Responses of former voters to the old round must not renew the lease.
         }
     }
 

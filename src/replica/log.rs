@@ -10,7 +10,7 @@ use quorate_journal::{Batch, BatchHeader, SlotState};
 use crate::LastEntry;
 use crate::report::SlotReport;
 
-/// An index above the base.
+/// The log's entry for one index above the base.
 #[derive(Clone, Debug)]
 struct Slot {
     /// `None` if a batch was written here but not even its header is readable.

@@ -125,7 +125,8 @@ impl Replica {
         let is_self = |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
         let lacks_state =
             |member: &Member| is_self(member) || ballot.has_response(member, |response| response.lacks_state);
-        // Learners get no vote requests. A learner that has the snapshot offers it when it is needed.
+        // Check learners too. They get no vote requests, so they never count as lacking the snapshot. A learner that has it
+        // offers it when it is needed.
         if active_configs.flat_map(|(_, config)| config.members()).all(lacks_state) {
             self.effects.push(Effect::Halt(format!(
                 "the snapshot at {base}, the base of this log, is damaged on this node, and no other member has an intact \

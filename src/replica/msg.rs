@@ -18,7 +18,8 @@ use crate::report::{LogReport, SlotReport};
 
 /// The largest frame; a longer one does not come from a quorate peer.
 pub const FRAME_MAX: usize = 8 << 20;
-/// The most batches in a frame. Each takes at least a page in memory. A leader's window has 64.
+/// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at least a page. A leader has at
+/// most 64 batches in flight per follower.
 const BATCHES_MAX: usize = 256;
 
 /// The last entry of a node's log. Elections compare `epoch` first, then `index`.
@@ -79,7 +80,7 @@ pub enum Msg {
     },
     /// Requests the receiver's promise for `epoch`, and its vote.
     Vote(Vote),
-    /// `epoch` is the one that the sender has durably promised.
+    /// The response to `Vote`. `epoch` is the epoch that the sender has durably promised.
     VoteResponse {
         epoch: Epoch,
         granted: bool,
@@ -112,7 +113,7 @@ pub enum Msg {
         /// Whether the sender leads. Without a leader, other nodes may offer missing data.
         is_leader: bool,
         base: Base,
-        /// The length of the file; `DIFFERENCE` for a checkpoint.
+        /// The length of the snapshot file, or `DELTA_LENGTH` for a checkpoint.
         length: u64,
         config: Membership,
         config_index: Index,
@@ -224,7 +225,7 @@ pub enum Msg {
     },
 }
 
-/// Kinds are numbered from 1, in the order in which they were added.
+/// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which they were added.
 const KIND_MAX: u8 = 29;
 
 /// The size of the four `u32` fields that precede the fixed part.
@@ -509,7 +510,7 @@ fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
         let Some((batch, rest)) = bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES)) else {
             return Err("a batch from a peer is truncated");
         };
-        // This is the follower's only copy of the batch, from the socket buffer into aligned pages.
+        // Copy the batch from the socket buffer into aligned pages. A follower copies it only this once.
         let batch = Batch::from_block(Block::from_slice(batch)).map_err(|_| "a batch from a peer is damaged")?;
         batches.push(batch);
         bytes = rest;

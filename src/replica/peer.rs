@@ -47,7 +47,8 @@ pub(super) struct Peer {
     rtt: Nanos,
     /// The largest state that fits on the peer's disk, in bytes, as last reported.
     pub capacity: u64,
-    /// How long each response binds the peer to the lease, in milliseconds.
+    /// How long the peer refuses to campaign or vote after a message from the leader, in milliseconds. Zero if it grants no
+    /// lease.
     pub lease_ms: u32,
     /// The last commit index sent to the peer.
     pub commit_sent: Index,
@@ -61,7 +62,8 @@ pub(super) struct Peer {
     pub progress_at: Nanos,
     /// Whether batches for this peer are being read from disk.
     pub fetching: bool,
-    /// Batches read from disk for this peer, from `next_index` on. The log's cache would evict them first, as its oldest entries.
+    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the log's cache would evict them
+    /// first, as its oldest entries.
     pub prefetched: VecDeque<Batch>,
 }
 

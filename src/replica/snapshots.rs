@@ -117,7 +117,8 @@ impl Replica {
             self.snapshots.insert(base);
         }
         self.drop_leftovers(base.index);
-        // With other voters, a lost batch is fetched from them, and the log is kept until a majority has such a snapshot.
+        // Only a sole voter skips a lost batch at once. A node with other voters fetches the batch from them, and keeps its log
+        // until a majority has a snapshot that covers it.
         if self.config().majority() == 1 {
             self.rebase_past_lost_slot(now);
         }
@@ -177,7 +178,8 @@ impl Replica {
                 && index <= self.applied
                 && is_committed(index)
         };
-        // A lost membership change must come from a peer, either as the batch or in a snapshot offer.
+        // Skip snapshots that may cover a lost membership change. A snapshot does not hold the configuration, so a peer must
+        // supply it, either as the batch or in a snapshot offer.
         let base = self.snapshots.newest(|base| is_eligible(base.index) && !self.log.may_hide_config(base.index))?;
         (base.index > self.log.base().index && self.install.is_none()).then_some(base)
     }

@@ -10,10 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use quorate_base::ConnId;
 
-/// The maximum number of evicted connections that wait for their last completions. Each still has a descriptor.
+/// The maximum number of evicted connections whose I/O requests are still pending. Each still holds a file descriptor.
 pub const EVICTED_MAX: usize = 64;
 
-/// One host can choose among all loopback addresses, and among those of an IPv6 /64. Each of these sets is one source.
+/// Maps an address to the source under which its connections are counted. All loopback addresses form one source, and so does
+/// each IPv6 /64, because a single host can choose among them.
 fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
@@ -25,7 +26,7 @@ fn source_of(address: IpAddr) -> IpAddr {
 /// Connections that may be evicted.
 #[derive(Default)]
 struct Pool {
-    /// The source and the arrival number of each.
+    /// The source address and the arrival number of each connection.
     entries: BTreeMap<ConnId, (IpAddr, u64)>,
     by_source: BTreeMap<IpAddr, BTreeMap<u64, ConnId>>,
     /// For each source: its number of connections, and the oldest of them. The last entry is the next to be evicted.

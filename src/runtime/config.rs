@@ -215,7 +215,8 @@ impl Args {
         }
     }
 
-    /// A peer that impersonates a member can destroy the cluster, so members must authenticate each other outside loopback.
+    /// Returns the file of the peers' shared secret, and whether the secret is optional. Fails if a non-loopback peer address has
+    /// neither a secret nor TLS, because an attacker who impersonates a member can destroy the cluster.
     fn check_peer_secret(
         &self,
         address: Option<SocketAddr>,

@@ -158,7 +158,7 @@ impl DataDir {
         Ok(handle)
     }
 
-    /// Creates a file and fills it with `len` zero bytes. A snapshot reuses the spare instead, if there is one. Fails if the file
+    /// Creates a file and fills it with `len` zero bytes. A snapshot reuses `SPARE_FILE` instead, if that exists. Fails if `file`
     /// exists, so that no log is overwritten.
     pub fn create(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
         self.create_file(file, len, true)
@@ -197,8 +197,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// Renames a file out of use. Each `shrink_step` on the result frees part of its space. A snapshot file becomes the spare
-    /// instead if there is no spare, unless it is large and page files exist.
+    /// Begins to remove a file by renaming it. Each `shrink_step` on the result frees part of its space. Returns `None` if the
+    /// file is kept as `SPARE_FILE` instead. That happens to a snapshot if there is no spare yet, unless the snapshot is large
+    /// and page files exist.
     pub fn begin_remove(&self, file: ports::File) -> Result<Option<ShrinkingFile>, DiskFault> {
         let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
         let attempt = || {

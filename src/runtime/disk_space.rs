@@ -72,7 +72,7 @@ pub fn for_new_directory(config: &Config) -> Result<DiskSpace, StartError> {
 /// be too small.
 pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> Result<DiskSpace, StartError> {
     let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
-    // A directory without a superblock fails to open later, with its own error.
+    // Use the default segment size if the superblock is unreadable. Opening the directory reports that error later.
     let segment_bytes = superblock::choose_newest(&superblock::read(disk))
         .map_or(default_segment_bytes(), |superblock| superblock.segment_bytes);
     let min_limit = DiskSpace::min_disk_limit(segment_bytes);

@@ -112,7 +112,7 @@ impl Connection {
         }
     }
 
-    /// Shuts down the write side once all output is sent, and aborts the connection after `LINGER`.
+    /// Shuts down the write side now, and aborts the connection after `LINGER`. Call this once all output is sent.
     fn close_gracefully(self: &Rc<Self>) {
         self.shutdown(libc::SHUT_WR);
         let connection = self.clone();

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::start::StartError;
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
-/// `chunks` hold the cluster's first snapshot, at index 1.
+/// Formats the data directory and returns the cluster id. `chunks` hold the cluster's first snapshot, at index 1.
 pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {
     let mut disk = FileDisk::new(Arc::new(DataDir::open(&config.data_dir)?));
     let (cluster, member_id, members, boot) = bootstrap_values(config, false);

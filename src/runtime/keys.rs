@@ -114,7 +114,7 @@ impl KeyRing {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Returns `None` if TLS is not configured.
+    /// Loads the certificates and keys. Returns `None` if TLS is not configured.
     pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
         let key_ring = |keys| KeyRing { current: Mutex::new(Arc::new(keys)), version: AtomicU64::new(0) };
         Ok(TlsConfigs::read(config)?.map(|keys| Arc::new(key_ring(keys))))

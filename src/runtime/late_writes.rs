@@ -11,7 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A device completes a request within 30 s, or its driver aborts the request.
+/// How long to wait for the writes of an earlier process. A device completes a request within 30 s, or its driver aborts the
+/// request.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WARN_AFTER: Duration = Duration::from_secs(1);
 

@@ -44,7 +44,8 @@ pub struct PreparedMover {
 }
 
 impl MoveConfig {
-    /// Reads the files again for each connection, so that renewed certificates take effect.
+    /// Builds the TLS configuration for a connection to the source, or returns `None` if TLS is not configured. Reads the files
+    /// each time, so that renewed certificates take effect.
     fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, String> {
         let Some((ca, client_cert)) = &self.tls else { return Ok(None) };
         let client_cert = client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()));

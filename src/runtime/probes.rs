@@ -176,7 +176,8 @@ fn connect(
     interrupter: &mut Interrupter,
 ) -> Result<Connection, (String, bool)> {
     let Endpoint { host, port, is_udp, tls } = endpoint;
-    // The margin lets the socket's own timeout fire first, which gives a better error message.
+    // A TLS socket is shut down at this deadline. The extra 500 ms let the socket's own timeout fire first, which gives a better
+    // error message.
     let deadline = Instant::now() + remaining + Duration::from_millis(500);
     let resolved = (&host[..], *port).to_socket_addrs();
     let addresses: Vec<SocketAddr> =
@@ -260,7 +261,7 @@ fn send(conn: &mut Connection, bytes: &[u8], remaining: Duration) -> std::io::Re
         Connection::Datagrams(socket) => socket.send(bytes).map(drop),
         Connection::Stream(socket) => {
             socket.stream().set_write_timeout(Some(remaining))?;
-            // A write can start the TLS handshake, which also reads.
+            // Set the read timeout too, because a write can start the TLS handshake, which also reads.
             socket.stream().set_read_timeout(Some(remaining))?;
             socket.write_all(bytes)?;
             socket.flush()

@@ -41,7 +41,7 @@ impl ReloadErrors {
 }
 
 impl Reloader {
-    /// Assumes that the caller has just loaded `files`.
+    /// Creates a reloader that calls `reload` when `files` change. The caller must have just loaded them.
     pub fn new(files: Vec<PathBuf>, reload: impl FnMut() -> Result<(), String> + Send + 'static) -> Reloader {
         let stamps: Vec<FileStamp> = files.iter().map(file_stamp).collect();
         Reloader { files, reload: Box::new(reload), last_seen: stamps.clone(), applied: stamps, last_error: None }

@@ -189,7 +189,7 @@ pub fn limit_unsent(fd: BorrowedFd<'_>) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
-/// Enough to keep the socket busy until the loop's next round.
+/// The unsent output that the kernel may buffer for one socket. It is enough to keep the socket busy until the loop's next round.
 const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
 /// Enables TCP keep-alive. The kernel probes an idle peer every second, and closes the connection after five consecutive
@@ -249,7 +249,8 @@ pub fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
     if unsafe { libc::getpeername(fd.as_raw_fd(), (&raw mut addr.storage).cast(), &mut len) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(addr.to_socket_addr().unwrap_or((Ipv4Addr::LOCALHOST, 0).into())) // The client of a Unix socket is on this host.
+    // No IP address means a Unix socket, whose client is on this host.
+    Ok(addr.to_socket_addr().unwrap_or((Ipv4Addr::LOCALHOST, 0).into()))
 }
 
 /// Listens on a Unix socket, replacing a stale socket file left by a dead process. The result is typed as a `TcpListener` like

@@ -272,7 +272,7 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     Ok(listeners)
 }
 
-/// Returns `None` if the port is in use and the listener was enabled by default rather than explicitly.
+/// Binds a TCP listener. Returns `None` if the port is in use and the listener was enabled by default rather than explicitly.
 fn bind_or_skip(config: &Config, door: &'static str, address: SocketAddr) -> Result<Option<TcpListener>, StartError> {
     match bind(door, address, TcpListener::bind) {
         Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {

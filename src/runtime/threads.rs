@@ -28,7 +28,7 @@ struct LoopThread {
 }
 
 impl LoopThreads {
-    /// Calls `block_signals`, so it must run before any other thread is started.
+    /// Creates an empty set of loops. This calls `block_signals`, so it must run before any other thread is started.
     pub fn new(runtime: Runtime) -> LoopThreads {
         block_signals();
         LoopThreads { runtime, threads: Vec::new() }

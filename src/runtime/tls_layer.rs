@@ -23,7 +23,7 @@ use crate::{door_name, memory};
 /// sorted.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
-/// An estimate for an idle session: its keys, its smallest input buffer, and a spare output buffer.
+/// The estimated memory of an idle TLS session: its keys, its smallest input buffer, and a spare output buffer.
 const SESSION_BYTES: usize = 12 << 10;
 /// The largest output buffer that a client's connection keeps between sends.
 const SPARE_MAX: usize = 2 << 10;
@@ -83,9 +83,11 @@ struct TlsState {
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory for clients that the stage group does not know, and so cannot count.
+    /// The memory budget for clients that are handshaking or closing. The stage group does not see these connections, so it
+    /// cannot count them.
     budget: Budget,
-    /// So many entries at the front of `deadlines` have no charge that `TlsLayer::charge` could free.
+    /// The position in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. Earlier entries hold
+    /// no memory of `budget`.
     eviction_cursor: usize,
 }
 
@@ -103,10 +105,11 @@ struct TlsConn {
     is_sending: bool,
     /// The ciphertext buffer, kept for reuse between sends.
     spare_buffer: Vec<u8>,
-    /// The bytes received since the last plaintext, and their maximum. rustls does not report the size of its input buffer.
+    /// The bytes received since the last plaintext, and the highest such count so far. They serve to estimate the size of the
+    /// input buffer, which rustls does not report.
     incomplete_bytes: usize,
     incomplete_bytes_max: usize,
-    /// Set for a client that is not `Open`.
+    /// The memory charged to `TlsState::budget`. Set only for a client that is handshaking or closing.
     charge: Option<Charge>,
 }
 
@@ -152,7 +155,7 @@ impl<S: StageGroup> TlsLayer<S> {
             let offered = bytes.len();
             let consumed = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
             if matches!(consumed, Ok(0)) {
-                // The session consumes no input after close_notify, so this loop would never end.
+                // The session consumes no input after close_notify. Close the connection, or this loop would never end.
                 return self.fail(now, conn, "it sent data after it had closed the TLS session", ports);
             }
             let processed = consumed.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
@@ -184,7 +187,8 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    /// Charges a client's session to the budget. Closes the oldest such sessions of this loop until it fits.
+    /// Charges a handshaking or closing client to the budget. If it does not fit, closes this loop's oldest charged connections
+    /// until it does.
     fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         while let Some(tls) = self.tls.as_deref_mut()
             && find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
@@ -465,12 +469,13 @@ impl ConnState {
 }
 
 impl TlsConn {
-    /// The input buffer grows by doubling.
+    /// Estimates the memory of this session. The input counts twice, because its buffer grows by doubling.
     fn memory_bytes(&self) -> usize {
         SESSION_BYTES + INPUT_MAX.min(2 * self.incomplete_bytes_max)
     }
 
-    /// Returns false if the budget cannot cover this session and its output. Peers have limits of their own.
+    /// Charges this session and its output to `budget`. Returns false if they do not fit. Peers are not charged, because they
+    /// have limits of their own.
     fn charge_to(&mut self, budget: &Budget) -> bool {
         let bytes = self.memory_bytes()
             + self.pending_buffer.as_ref().map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());
@@ -484,7 +489,7 @@ impl TlsConn {
         }
         let mut out = std::mem::take(&mut self.spare_buffer);
         out.clear();
-        // Each record of up to 16 KiB adds a header and a tag.
+        // Reserve extra space for the header and the tag that TLS adds to each record of up to 16 KiB.
         out.reserve_exact(
             self.pending_buffer
                 .as_ref()

@@ -52,7 +52,7 @@ pub struct Settings {
 
 /// A cluster under test. Simulated time advances only while the caller waits. Nodes are numbered from 1.
 pub trait Cluster {
-    /// A simulated cluster has no admin port, and is never slowed down by other programs.
+    /// Whether the cluster is simulated. A simulated cluster has no admin port, and is never slowed down by other programs.
     fn is_simulated(&self) -> bool;
 
     /// The time since the start.

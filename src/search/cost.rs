@@ -102,7 +102,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     }
 }
 
-/// Returns the number of recordings with a turn that takes too much time or memory.
+/// Replays the recordings. Returns the number of those with a turn that takes too much time or memory.
 fn replay(args: &Args) -> Result<usize, String> {
     // Replay the given recordings completely. Corpus recordings stop at a work limit.
     let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));

@@ -258,7 +258,7 @@ impl<'a> World<'a> {
             Fault::DropWatchEvent,
         ];
         let fault = *self.rng.pick(&faults);
-        // A longer outage lets leases expire on the source, which by design prevents switching back.
+        // Keep most faults short. A longer outage lets leases expire on the source, which by design prevents switching back.
         let is_harmless = matches!(fault, Fault::Disconnect) && self.phase == Phase::Following;
         let duration_ms = self.rng.between(100, if is_harmless { 6000 } else { 2500 });
         self.fault = Some((fault, self.now.plus(Nanos::from_millis(duration_ms))));

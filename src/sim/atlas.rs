@@ -21,7 +21,8 @@ pub struct FaultAtlas {
     pub durable_index: Index,
 }
 
-/// All page files form one region, because a node's checkpoints share them and leaf boundaries differ between nodes.
+/// The region id of all page files. They form one region, because a node's checkpoints share them and leaf boundaries differ
+/// between nodes.
 const PAGES_REGION: u64 = 5;
 
 /// The number of consecutive batches that share one `Zone` on a node.
@@ -62,7 +63,8 @@ impl FaultAtlas {
         match self.policy {
             DamagePolicy::Nothing => false,
             DamagePolicy::Everything => true,
-            // A node that joins later could form a majority with the minority that has lost the region.
+            // Never damage a node that joins later. Together with the founders that have lost the region, it could form a
+            // majority without an intact copy.
             DamagePolicy::Minority if self.node.0 > self.members => false,
             DamagePolicy::Minority => {
                 let minority = usize::from(self.members.saturating_sub(1) / 2);
@@ -131,8 +133,9 @@ impl FaultAtlas {
         }
     }
 
-    /// Picks the kind of data that may be damaged in one stretch of the log. Above the watermark, no journal can distinguish the
-    /// loss of both body and frame from a power failure. Both may be lost only after the superblock records the batch as durable.
+    /// Picks the kind of data that may be damaged in one stretch of the log. Even in `Zone::Both`, a batch may lose both body and
+    /// frame only after the superblock records it as durable. Before that, recovery cannot distinguish such a loss from a power
+    /// failure.
     fn zone(&self, zone_index: u64) -> Zone {
         match mix(self.seed ^ u64::from(self.node.0) << 32 ^ zone_index.rotate_left(13)) % 6 {
             0 => Zone::Frames,

@@ -332,7 +332,8 @@ impl World {
     pub(super) fn callers_busy_reason(&self) -> Option<String> {
         let callers = self.callers.as_ref()?;
         if callers.healthy_since.get().is_none() {
-            callers.healthy_since.set(Some(self.now)); // This function is called only once all members are healthy.
+            // The first call marks that time, because this function runs only when all members are healthy.
+            callers.healthy_since.set(Some(self.now));
         }
         let reason = callers.slots.iter().find(|(_, slot)| slot.client.is_waiting());
         let reason = reason.map(|(client_id, _)| format!("client {client_id} waits for an answer"));

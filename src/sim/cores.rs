@@ -49,7 +49,7 @@ impl SimThreads {
     pub fn new(cores: usize, real_edge: usize) -> SimThreads {
         let mut stages: Vec<Vec<Stage>> =
             layout(cores, cores, PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
-        stages.dedup(); // One edge is enough.
+        stages.dedup(); // Collapse the identical edge threads into one, because only one edge is real.
         let waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
         let threads =
             stages.into_iter().map(|stages| SimThread { stages, waker: waker(), deadline: Nanos::MAX }).collect();

@@ -2,8 +2,8 @@
 //!
 //! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn, which
 //! persists any subset of its 512-byte sectors. If only the process dies, the write is lost or persisted completely, immediately
-//! or later. All other corruption happens only where the atlas permits it. Enough nodes therefore keep a good copy, and any data
-//! loss is a bug in the server.
+//! or later. All other corruption happens only where the `FaultAtlas` permits it, which leaves an intact copy on enough nodes.
+//! Any data loss is therefore a bug in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -46,7 +46,8 @@ pub struct DiskOptions {
     pub tear_chance: f64,
     /// Files cannot be created or extended.
     pub is_full: bool,
-    /// The limit on the total size of all files, including the spare. `None` means unlimited.
+    /// The limit on the total size of all files, including a removed snapshot file that is kept for reuse. `None` means
+    /// unlimited.
     pub capacity: Option<u64>,
     /// Every write and read fails until the faults end.
     pub is_dead: bool,
@@ -143,7 +144,7 @@ pub struct VirtualDisk {
     pub options: DiskOptions,
     pub atlas: FaultAtlas,
     pub fault_stats: DiskFaultStats,
-    /// Set by the world before it lets the node run.
+    /// The current time. The world sets it before it lets the node run.
     pub now: Nanos,
     /// Operations that the world has not scheduled yet, as (completion time, operation).
     pub outbox: Vec<(Nanos, u64)>,
@@ -156,7 +157,8 @@ pub struct VirtualDisk {
     pub extent_store: Arc<ExtentStore>,
     /// Files that were corrupted at rest, possibly after the node verified them.
     pub corrupted_files: BTreeSet<File>,
-    /// Describes two overlapping writes that were in flight together. That is a bug, because either could win.
+    /// Set if a write in flight overlapped another write, or its file was removed. That is a bug in the server, because the
+    /// operations could complete in either order.
     pub write_conflict: Option<String>,
     /// Increases whenever the disk is replaced.
     pub serial: u32,
@@ -322,7 +324,8 @@ impl VirtualDisk {
         if is_complete {
             self.record_durable(file, offset, bytes);
         } else if bytes.len() == PAGE && BatchHeader::decode(bytes).is_err() && has_written {
-            // Two torn writes of a frame can add up to an intact one. This happens when recovery crashes during a repair.
+            // Record what the page holds now, because two torn writes of a frame can add up to an intact one. This happens when
+            // recovery crashes during a repair.
             let page = image[offset as usize..offset as usize + PAGE].to_vec();
             self.record_durable(file, offset, &page);
         }

@@ -41,7 +41,8 @@ impl Epilogue {
 }
 
 impl World {
-    /// With three voters, takes a later copy, so that the other nodes' logs still reach back to it. See `restore_and_damage_snapshots`.
+    /// In a world with three voters, replaces the saved disk copy with a later one once `served_count` reaches 60.
+    /// `restore_and_damage_snapshots` needs a copy so recent that the other nodes' logs still reach back to it.
     pub(super) fn capture_late_image(&mut self, served_count: u64) {
         let is_enabled = self.swarm.restores_old_disk && self.swarm.voters == 3;
         if is_enabled && served_count >= 60 && !self.epilogue.is_late_image {
@@ -64,7 +65,8 @@ impl World {
         let machine = &self.machines[usize::from(node.0) - 1];
         let last_index = machine.process.as_ref().expect("just seen").core.order.replica().durable();
         self.epilogue.disk_image = Some((node, machine.disk.serial, last_index, machine.disk.capture_image()));
-        // Restart the node, so that the cluster sees the boot count that follows the copy's.
+        // Sometimes restart the node now. The cluster then sees the boot count that follows the copy's before the copy is
+        // restored.
         if self.fault_rng.chance(0.5) {
             self.kill(node, false);
             self.start_after(node, Nanos::from_millis(50));
@@ -133,8 +135,9 @@ impl World {
         }
     }
 
-    /// Cuts the power of all nodes. One restarts with an old disk and therefore a shorter log. The others restart with damaged
-    /// base snapshots. Together they still have all data, so the cluster must recover (invariant 32).
+    /// Cuts the power of all nodes. `node` restarts with an old disk and therefore a shorter log. The others restart with damaged
+    /// base snapshots. Together they still have all data, so the cluster must recover (invariant 32). Returns false, and does
+    /// nothing, if the members or their logs do not suit this scenario.
     fn restore_and_damage_snapshots(&mut self, node: NodeId, last_index: Index, disk_image: &DiskImage) -> bool {
         let nodes: Vec<NodeId> =
             self.machines.iter().filter(|machine| machine.should_run).map(|machine| machine.id).collect();
@@ -207,7 +210,8 @@ impl World {
             low = low
                 .max(recovery.superblock.hard_state.base.index)
                 .max(last_config.map_or(Index(0), |header| header.index));
-            low = low.max(recovery.snapshots.last().copied().unwrap_or_default()); // A snapshot replaces its batches.
+            // The batch must also follow the newest snapshot, which could replace it.
+            low = low.max(recovery.snapshots.last().copied().unwrap_or_default());
             high = high.min(recovery.report.watermark);
             logs.push((node, recovery.superblock.hard_state.base.index, recovery.log));
         }
@@ -240,7 +244,8 @@ impl World {
             let disk = &mut self.machine(node).disk;
             let files: Vec<File> = disk.contents().keys().copied().collect();
             for file in files.into_iter().filter(|file| file.snapshot_index().is_some()) {
-                disk.flip_bit(file, 0, 1); // Bit 0 may be flipped already, and a second flip would repair it.
+                // Flip bit 1, because an earlier fault may have flipped bit 0, and a second flip would repair it.
+                disk.flip_bit(file, 0, 1);
             }
             self.start_after(node, Nanos::from_millis(10));
         }
@@ -335,7 +340,8 @@ impl World {
         let epoch = replica.log().header(lost_index).map(|header| header.epoch);
         let has_batch = |machine: &Machine| match &machine.process {
             None => machine.disk.has_batch(lost_index, epoch),
-            // Leftovers from an earlier use of a segment do not count.
+            // On a running node, look only at the batch's location in the log, so that leftovers in a reused segment do not
+            // count.
             Some(process) => process.core.store.log().location(lost_index).is_some_and(|location| {
                 machine.disk.has_batch_at(File::Segment(location.file), location.page as usize, lost_index, epoch)
             }),

@@ -300,7 +300,7 @@ impl SwarmConfig {
             wipeable_node,
             fault_count: rng.between(10, 25),
             restores_old_disk: voters > 1 && rng.chance(0.1),
-            // More likely with one voter, whose only copy of the log cannot be damaged earlier in the run.
+            // This fault is more likely with one voter, because no earlier fault may damage that voter's only copy of the log.
             loses_all_copies: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
             lease: rng.chance(0.3),
             has_outsiders: false,

@@ -77,8 +77,9 @@ impl World {
         if candidates.is_empty() { None } else { Some(*self.fault_rng.pick(&candidates)) }
     }
 
-    /// Makes up a new voter, or takes the place of a learner that has no recorded key. Returns it with the message that claims its
-    /// membership. The target may be joining or partitioned. Only an old build, or a member without keys, prevents the attempt.
+    /// Forges an identity: a new voter, or a learner that has no recorded key. Returns the identity and the message that claims
+    /// its membership. The target may be joining or partitioned. Returns `None` if the target is down, or if an old build or a
+    /// member without keys leaves it unable to detect the forgery.
     fn forge_membership(&mut self, to: NodeId, disk_owner: MemberId) -> Option<(MemberId, Vec<u8>)> {
         let target_replica = self.machines[usize::from(to.0) - 1].replica()?;
         let has_keys = |node: &Replica| node.log().config_for(node.commit()).1.has_keys();

@@ -107,7 +107,8 @@ impl World {
             }
             Fault::ResetStorm => self.run_fault_step(FaultStep::ResetConnections(5)),
             Fault::Rot | Fault::BadSector | Fault::Rollback => self.corrupt_page(node, fault, duration),
-            Fault::DeadDisk if self.machine(node).disk.persists_all_writes => {} // The node would lose its snapshot.
+            // Skip this fault, because the node would lose its snapshot.
+            Fault::DeadDisk if self.machine(node).disk.persists_all_writes => {}
             Fault::DeadDisk if self.corrupted_node.is_some_and(|other| other != node) => {}
             Fault::DeadDisk => {
                 self.machine(node).disk.options.is_dead = true;
@@ -255,8 +256,9 @@ impl World {
         }
     }
 
-    /// Prevents torn writes on the other disks while a lost disk is being replaced. They may hold the last copies of a batch, and
-    /// no node could determine whether it was acknowledged. With five voters, one more disk may still tear writes.
+    /// Prevents torn writes on the other disks while a lost disk is being replaced. Those disks may hold the last copies of a
+    /// batch. If such a copy were torn, no node could determine whether the batch was acknowledged. With five voters, one more
+    /// disk may still tear writes.
     fn protect_last_copies(&mut self) {
         let is_rejoining =
             |node| self.pending_changes.iter().any(|(other, role)| *other == node && *role == Some(Role::Voter));
@@ -329,7 +331,7 @@ impl World {
 
     // Disks.
 
-    /// Corrupts a random stored page that the fault atlas allows to be damaged.
+    /// Corrupts a random stored page among those that `VirtualDisk::can_damage` allows.
     fn corrupt_page(&mut self, node: NodeId, fault: Fault, duration: Nanos) {
         for _ in 0..20 {
             let disk = &self.machines[usize::from(node.0) - 1].disk;

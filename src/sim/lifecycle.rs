@@ -8,7 +8,7 @@ use crate::world::{Event, World};
 
 impl World {
     /// Sets `trusted-peers` as an operator would: on a member that knows none of the other current members, and on one that has
-    /// lost a batch while nobody leads.
+    /// lost a batch while the cluster has no leader.
     pub(super) fn configure_trusted_peers(&mut self) {
         let latest_replica = self.replicas().map(|(_, _, node)| node).max_by_key(|node| node.commit());
         let Some(current_config) = latest_replica.map(|node| node.config().clone()) else { return };

@@ -94,7 +94,7 @@ pub struct Process {
     pub edges: Vec<EdgeChannels>,
     /// The real edge stage with its doors, in worlds that have protocol clients.
     pub edge: Option<Edge>,
-    /// Set if the machine has several cores.
+    /// The simulated threads that run the stages, or `None` if the machine has only one core.
     threads: Option<SimThreads>,
     pub admin: AdminChannels,
     /// Receives forwarded admin commands, if `has_outsiders` is set.
@@ -123,7 +123,7 @@ pub struct Machine {
     /// The number of consecutive turns that requested another turn immediately.
     pub spins: u32,
     pub backlog: VecDeque<IoEvent>,
-    /// The replica's state when the traps were last checked.
+    /// The replica's state when the traps (faults that wait for a trigger) were last checked.
     pub observed_state: ObservedState,
     /// The node is a member or is about to join, so it is restarted when it dies.
     pub should_run: bool,

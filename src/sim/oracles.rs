@@ -302,7 +302,7 @@ impl Oracles {
     ) -> Result<(), String> {
         let node_id = replica.node_id();
         let base = replica.log().base().index;
-        // Snapshot files sort last.
+        // Snapshot files sort last, so search the files in reverse order.
         let files = disk(node_id).into_iter().flat_map(|disk| disk.contents().keys().rev());
         if let Some(newest) = files.map_while(|file| file.snapshot_index()).max() {
             let recorded = self.snapshots.entry(node_id).or_default();
@@ -320,7 +320,8 @@ impl Oracles {
                 return Err(format!("20: node {node_id} calls a snapshot at {verified} verified, and it is not whole"));
             }
         }
-        // A leader that counted the announced snapshot may have discarded the log below it.
+        // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted this snapshot
+        // may have discarded the log below it.
         let last = replica.log().last_index().max(replica.log().base().index);
         if view.just_started && last < view.announced_snapshot {
             return Err(format!(
@@ -332,7 +333,7 @@ impl Oracles {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
         let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_replacing_log();
-        // Partly fetched snapshots may be deleted.
+        // The node must keep only sealed snapshots. It may delete partly fetched ones.
         let snapshots = local.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
         // A node that has dropped its state to fetch a peer's state must keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
@@ -365,7 +366,7 @@ impl Oracles {
         // A node may discard a damaged log that its own snapshot covers. Such a log is useless and prevents the node from
         // leading.
         let was_damaged = view.damaged.range(..=base).next().is_some();
-        // A learner or a new node may not know the other members yet, and relies on the leader.
+        // Check only voters. A learner or a new node may not know the other members yet, and relies on the leader.
         if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
             return Err(format!(
                 "20: node {node_id} lets go of the log up to {base}, and few have a snapshot: {:?}",
@@ -375,8 +376,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to the watermark are exempt: the
-    /// node trusts their frames and detects damage when it reads them.
+    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark` are exempt,
+    /// because recovery trusts their frames and the node detects damage only when it reads them.
     pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<(), String> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
             let (Some(header), Some(location)) = (slot.header, log.location(slot.index)) else { continue };

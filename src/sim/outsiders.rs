@@ -239,7 +239,7 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last: Index)
             count: 1,
             commands: Arc::new(vec![0; 48]),
         },
-        // A removed member still has an old configuration that includes it.
+        // Claim membership as a removed member would, with an old configuration that includes the sender.
         _ => {
             let config = Membership::new(vec![Member::new(sender.id, sender.incarnation, Role::Voter, "")]);
             Msg::Membership { epoch: Epoch(0), index: Index(0), config }

@@ -1,8 +1,9 @@
 //! Simulates ZooKeeper clients against real edges and state machines, over an ideal log.
 //!
 //! There is no consensus here: the log is one list, which each node applies at its own pace. The seed decides which node lags, is
-//! partitioned, leads or installs a snapshot, which connection breaks, and where its client reconnects. The module `cluster_clients` runs
-//! the same clients against a full cluster. These invariants are checked:
+//! partitioned, leads or installs a snapshot, which connection breaks, and where its client reconnects. The module
+//! `cluster_clients` runs the same clients against a full cluster. These invariants are checked (the numbers refer to
+//! `README.md`):
 //!
 //! - Every ephemeral znode has a live session, and a live session is never reported as expired (22, 23).
 //! - A session expires no earlier than one timeout after its last contact with a server, and not much later (24).

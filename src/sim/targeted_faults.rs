@@ -363,8 +363,8 @@ impl World {
         }
     }
 
-    /// Corrupts a node's base snapshot, if the fault atlas permits it and all other nodes are healthy. Returns false if no node
-    /// qualifies.
+    /// Corrupts a node's base snapshot, if the disk's `FaultAtlas` allows that damage and all other nodes are healthy. Returns
+    /// false if no node qualifies.
     pub(super) fn corrupt_snapshot(&mut self) -> bool {
         let base = |node: NodeId| Some(self.replica_of(node)?.log().base().index).filter(|index| index.0 > 0);
         let is_eligible = |&(node, index): &(NodeId, Index)| {
@@ -389,8 +389,8 @@ impl World {
         Some(self.machines[usize::from(node.0) - 1].process.as_ref()?.core.order.replica())
     }
 
-    /// Flips a bit in a batch's body, and optionally in its frame, if the fault atlas permits it. Returns whether the batch was
-    /// corrupted.
+    /// Flips a bit in a batch's body, and optionally in its frame, if the disk's `FaultAtlas` allows that damage. Returns whether
+    /// the batch was corrupted.
     fn corrupt_batch(&mut self, node: NodeId, index: Index, include_frame: bool) -> bool {
         let machine = &mut self.machines[usize::from(node.0) - 1];
         let location = machine.process.as_ref().and_then(|process| process.core.store.log().location(index));

@@ -100,7 +100,8 @@ fn a_replica_whose_state_differs_is_quarantined() {
         while world.step() {}
         world.failure.expect("it stops")
     };
-    // If a checkpoint comes before the next comparison of digests, invariant 10 notices the difference first.
+    // Try several seeds. If a checkpoint comes before the nodes next compare their digests, the simulator's own check
+    // (invariant 10) notices the difference first.
     let error = (7..20).map(run_tampered).find(|error| !error.starts_with("10: ")).expect("the nodes notice it");
     for expected in ["node 2 halts", "this replica's state differs from that of 2 others", "quarantined", "wipe it"] {
         assert!(error.contains(expected), "{error}");
@@ -256,11 +257,13 @@ fn a_cluster_without_an_electable_node_reports_it() {
     assert!(fragments.iter().all(|expected| report.contains(expected)), "{report}");
 }
 
-/// Builds the scenario above and restarts the nodes. Returns `None` unless `log_holder` ends up with an older base than `snapshot_holder`.
+/// Builds a world in which `log_holder` has lost a batch, `snapshot_holder` has lost the snapshot that covers it, and `laggard`
+/// never had either. Restarts the nodes, and returns the world and the batch's index. Returns `None` unless `log_holder` ends up
+/// with an older base than `snapshot_holder`.
 fn world_with_data_loss(seed: u64, [log_holder, snapshot_holder, laggard]: [NodeId; 3]) -> Option<(World, Index)> {
     let mut world = fault_free_world(seed);
     run_until(&mut world, "clients are served", |world| world.clients.acked > 100 && world.leader().is_some());
-    world.kill(laggard, false); // A power loss could tear its last batches.
+    world.kill(laggard, false); // No power loss, which could tear the node's last batches.
     let index_of = |node: NodeId| usize::from(node.0) - 1;
     let laggard_last = world.machines[index_of(snapshot_holder)].replica()?.last_index();
     world.machine(log_holder).disk.options.latency_factor = 20;

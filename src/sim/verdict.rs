@@ -87,7 +87,8 @@ impl World {
         let history = &self.clients.history;
         check_revision_order(history).map_err(|violation| format!("9, 12: {violation}"))?;
         match check_linearizable(history, STATES_MAX).map_err(|violation| *violation) {
-            // The revision check has passed. Operations with unknown outcomes made the search too long.
+            // Operations with unknown outcomes made the search too long. This is not a failure, because the revision check has
+            // passed.
             Err(CheckError::SearchLimitReached { .. }) => self.stats.searches_abandoned += 1,
             result => result.map_err(|violation| format!("12: {violation}"))?,
         }
@@ -119,9 +120,10 @@ impl World {
         for machine in &mut self.machines {
             let files: Vec<File> = machine.disk.contents().keys().copied().collect();
             for file in files {
-                // Skip unfinished snapshots. Compare the trailers, whose hash covers the data but not the padding.
+                // Only snapshot files that verify are compared, which excludes unfinished ones. The comparison uses the trailers,
+                // whose hash covers the data but not the padding.
                 let Some(index) = file.snapshot_index() else { continue };
-                // Checkpoints differ from node to node. Their states were compared when they were made.
+                // Skip checkpoints, whose bytes differ from node to node. Their states were compared when they were made.
                 let has_root =
                     |file| machine.disk.contents().get(&file).is_some_and(|image| Root::peek_len(image).is_some());
                 if has_root(File::Snapshot(index)) || has_root(File::AltSnapshot(index)) {

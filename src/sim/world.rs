@@ -37,7 +37,7 @@ use crate::verdict::describe;
 const SPINS_MAX: u32 = 20_000;
 /// Mixed into the seed, so that worlds with session clients differ from plain worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
-/// Mixed into the seed of worlds with callers.
+/// Mixed into the seed of worlds with `Callers`, the simulated clients of the doors.
 const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
 /// The number of extra machines that may join the initial members.
 pub const SPARE_MACHINES: u8 = 2;

@@ -39,7 +39,7 @@ pub enum Frame<R> {
         event_type: u8,
         path: Vec<u8>,
     },
-    /// `reply` holds the four bytes of `err`, followed by the response record.
+    /// The response to `request`. `reply` holds the four bytes of `err`, followed by the response record.
     Response {
         request: R,
         zxid: i64,

@@ -102,7 +102,7 @@ fn split_key(key: &[u8]) -> (PartId, &[u8]) {
 
 /// A range of the stream with its checksum. The checksum of a leaf covers its records. Other checksums cover the raw bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(Rust, packed(4))] // Packed because each of millions of evicted leaves stores one.
+#[repr(Rust, packed(4))] // Packed to save memory: each of millions of evicted leaves stores one.
 pub struct Location {
     pub offset: u64,
     pub len: u32,
@@ -123,8 +123,8 @@ impl Location {
         self.offset + u64::from(self.len)
     }
 
-    /// Whether one read should cover both `self` and `next`. The gap is smaller than an extent, so the read touches no other
-    /// extent.
+    /// Whether one read should cover both `self` and `next`. The gap between them must be smaller than a page. Such a gap cannot
+    /// contain a whole extent, so the read touches only the extents of the two ranges.
     pub fn can_coalesce(self, next: Location) -> bool {
         next.offset.checked_sub(self.end()).is_some_and(|gap| gap < quorate_base::PAGE as u64)
     }

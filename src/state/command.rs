@@ -91,7 +91,7 @@ impl RealmId {
     }
 }
 
-/// Bytes that a command with this payload takes in a batch.
+/// The maximum number of bytes that a command with this payload length takes in a batch.
 pub const fn size_of_command(payload_len: usize) -> usize {
     ENVELOPE_BYTES + payload_len.next_multiple_of(16)
 }
@@ -176,8 +176,8 @@ impl Envelope {
 }
 
 impl<'a> Command<'a> {
-    /// Appends a command to `out`, for a log of feature level `level`. `payload` must only append to the vector. This is the only
-    /// way to encode a command, so each one fits into a batch. After an error, `out` is unchanged.
+    /// Appends a command to `out`, for a log of feature level `level`. `write_payload` must only append to the vector. Fails and
+    /// leaves `out` unchanged if the payload exceeds `PAYLOAD_MAX`. All commands pass this check, so each one fits into a batch.
     #[inline]
     pub fn encode(
         envelope: Envelope,

@@ -40,7 +40,7 @@ pub struct History {
     /// The digest of the full blocks.
     sealed_digest: u128,
     links: Links,
-    /// A view has no links, so its chains are walked step by step.
+    /// Whether this history is a read-only view. A view has no links, so `walk_back` reads its entries one by one.
     is_view: bool,
     /// The memory of a dropped block, for reuse.
     spare_block: Option<Block>,
@@ -160,7 +160,7 @@ impl History {
         self.blocks.iter().map(block_bytes).sum()
     }
 
-    /// See `Table::superseded_bytes`.
+    /// The total bytes of the blocks that were copied or dropped while a view shared them. See `Table::superseded_bytes`.
     pub fn superseded_bytes(&self) -> u64 {
         self.superseded_bytes
     }
@@ -255,7 +255,8 @@ impl History {
         let mut block = self.spare_block.take().unwrap_or_default();
         block.clear(self.end);
         if !self.blocks.is_empty() {
-            block.bytes.reserve(BLOCK_CAPACITY); // The first block grows as needed, since the history may stay short.
+            // Only later blocks reserve. The first grows on demand, since the history may stay short.
+            block.bytes.reserve(BLOCK_CAPACITY);
         }
         self.blocks.push_back(Arc::new(block));
     }

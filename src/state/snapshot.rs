@@ -157,7 +157,7 @@ impl LoadedPart {
 }
 
 impl SnapshotEncoder {
-    /// `parts` must be sorted by realm and table number.
+    /// Creates an encoder for the state at log index `index`. `parts` must be sorted by realm and table number.
     pub fn new(index: Index, mut parts: Vec<(u8, u8, Part)>) -> SnapshotEncoder {
         assert!(parts.is_sorted_by_key(|(realm, table_number, _)| (*realm, *table_number)));
         let mut footer = Vec::new();
@@ -333,7 +333,7 @@ impl ChunkHeader {
 }
 
 impl Loader {
-    /// Loads the snapshot at `index`.
+    /// Creates a loader that expects the snapshot of log index `index`.
     pub fn new(index: Index) -> Loader {
         let (partial_chunk, parts) = (Vec::new(), Vec::new());
         Loader { index, partial_chunk, offset: 0, chunk_number: 0, parts, current_part: None, is_complete: false }
@@ -341,7 +341,7 @@ impl Loader {
 
     /// Consumes the next bytes, in pieces of any size. Returns true once the footer has arrived and all tables match it.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<bool, SnapshotError> {
-        // Only chunks that are split between calls are copied.
+        // First complete a chunk that began in an earlier call. Only such split chunks are copied.
         while !self.is_complete && !self.partial_chunk.is_empty() {
             let mut partial_chunk = std::mem::take(&mut self.partial_chunk);
             let decoded_header =

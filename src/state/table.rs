@@ -51,7 +51,8 @@ use quorate_base::checksum::{hash64, hash128_seeded};
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
-/// The checkpoint index is also a table, and it prefixes each key with a two-byte table id.
+/// The longest key that a table stores internally. The checkpoint index is also a table, and it prefixes each key with a two-byte
+/// table id.
 const STORED_KEY_MAX: usize = KEY_MAX + 2;
 /// The maximum depth of the tree. Even with 32 children per node, such a tree has more records than memory can hold.
 const DEPTH_MAX: usize = 12;
@@ -140,8 +141,8 @@ impl Table {
         self.pool.copied_pages
     }
 
-    /// The bytes that were replaced or evicted while any view shared them. Its growth since a view was taken bounds the memory
-    /// that this view and all later ones keep alive.
+    /// The total bytes that were replaced or evicted while a view shared them. The growth of this total since a view was taken
+    /// bounds the memory that this view and all later views keep alive.
     pub fn superseded_bytes(&self) -> u64 {
         self.pool.superseded_bytes
     }

@@ -73,7 +73,7 @@ impl Timers {
         }
     }
 
-    /// The time until the deadline.
+    /// The time until the timer's deadline, or `None` if no timer has this id.
     pub fn remaining(&self, id: u64, now: Nanos) -> Option<Nanos> {
         self.timers.get(&id).map(|timer| self.deadline(timer).since(now))
     }

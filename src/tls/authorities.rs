@@ -29,7 +29,7 @@ pub struct Verifiers<V: ?Sized> {
 }
 
 impl<V: ?Sized> Verifiers<V> {
-    /// `trusted` is the content of the file `ca`.
+    /// Creates both verifiers with `build`. `trusted` holds the certificates from the file `ca`.
     pub fn new(
         ca: &Path,
         trusted: &[CertificateDer<'static>],

@@ -40,7 +40,8 @@ pub fn format_rfc2253(mut name: &[u8]) -> Option<String> {
 }
 
 fn format_attribute(oid: &[u8], kind: u8, value: &[u8], encoded: &[u8]) -> String {
-    // UTF8String, PrintableString, TeletexString, IA5String. BMPString and similar types are written as bytes.
+    // These tags are UTF8String, PrintableString, TeletexString and IA5String. Other types, such as BMPString, are written in
+    // hex.
     let text = matches!(kind, 12 | 19 | 20 | 22).then(|| std::str::from_utf8(value).ok()).flatten();
     match (ATTRIBUTE_NAMES.iter().find(|(entry, _)| *entry == oid), text) {
         (Some((_, name)), Some(text)) => format!("{name}={}", escape(text)),

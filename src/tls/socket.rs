@@ -15,7 +15,7 @@ pub enum Socket {
 }
 
 impl Socket {
-    /// With `tls`, the server's certificate must be valid for `host`.
+    /// Wraps a connected stream. With `tls`, the server's certificate must be valid for `host`.
     pub fn new(stream: TcpStream, host: &str, tls: Option<&Arc<ClientConfig>>) -> io::Result<Socket> {
         let Some(config) = tls else { return Ok(Socket::Plain(stream)) };
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -62,7 +62,8 @@ impl Read for Socket {
         loop {
             match session.reader().read(buf) {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                // A crashed server sends no close_notify. Frames carry their length, so truncation is still detected.
+                // Treat a missing close_notify as a normal end of the stream, because a crashed server sends none. Frames carry
+                // their length, so the caller still detects truncation.
                 Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 result => return result,
             }

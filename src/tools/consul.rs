@@ -71,7 +71,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
         tracing::warn!("{warning}");
     }
     if plan.is_ephemeral {
-        // This fails if another user has prepared the directory.
+        // Fail if the directory already exists, because another user may have prepared it.
         let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
         created.map_err(|error| format!("cannot create {}: {error}", plan.config.data_dir.display()))?;
     }

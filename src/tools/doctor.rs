@@ -65,7 +65,7 @@ impl Report {
         self.0.push(json!({ "about": topic, "grade": severity, "what": message, "remedy": remedy }));
     }
 
-    /// Splits an error message at the first semicolon: the problem comes before it, the remedy after it.
+    /// Adds a finding from an error message. The text before the first semicolon is the problem, and the rest is the remedy.
     fn error(&mut self, topic: &str, severity: &str, error: &dyn std::fmt::Display) {
         let error = error.to_string();
         let (message, remedy) = error.split_once("; ").unwrap_or((&error, "See the log of the node."));

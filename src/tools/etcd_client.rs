@@ -25,7 +25,7 @@ pub struct EtcdClient {
 }
 
 impl EtcdClient {
-    /// `endpoint` is `HOST:PORT`. `user` is a name and a password.
+    /// Connects to `endpoint`, which is `HOST:PORT`. If `user` gives a name and a password, also logs in.
     pub fn connect(
         endpoint: &str,
         tls: Option<TlsFiles<'_>>,

@@ -35,8 +35,8 @@ pub fn request(endpoint: &AdminEndpoint, method: &str, target: &str, timeout: Du
     Ok((code, text))
 }
 
-/// Returns the status code, the announced length, and the body, which is still to be read. If the node asks for its
-/// admin token, the request is repeated with a proof of it.
+/// Sends a request, and returns the status code, the `Content-Length` if there is one, and a reader for the body. If the node
+/// demands its admin token, repeats the request with a proof that this client knows the token.
 pub fn open(
     endpoint: &AdminEndpoint,
     method: &str,

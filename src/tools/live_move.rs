@@ -185,7 +185,8 @@ fn fetch_data(nodes: &AdminTargets) -> Result<Value, String> {
     nodes::send_command(&node.endpoint, "GET", "/move/data")
 }
 
-/// Prints the password that seals etcd. The operator needs it to unseal etcd if this cluster is lost.
+/// Prints the credentials of the seal, which is the password protection that the move puts on etcd. The operator needs them to
+/// remove that protection if this cluster is lost.
 fn print_seal(nodes: &AdminTargets) {
     if let Some(user) = fetch_data(nodes).ok().as_ref().and_then(|data| data["seal"].as_str()) {
         println!(

@@ -83,7 +83,8 @@ fn find_member(leader: &NodeStatus, id: u8) -> Option<Value> {
 /// Sends a membership change to the leader, waits until it is committed, and prints the resulting members.
 fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<(), String> {
     let (leader, _) = nodes.send_to_leader(method, target)?;
-    // The leader has appended the change, so the change is committed once the leader's current last index is.
+    // The leader's log already contains the change. It is therefore committed once any node's commit index reaches the leader's
+    // current last index.
     let last_index = crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
     let is_committed = |reported: &NodeStatus| reported.number("commit").is_some_and(|commit| commit >= last_index);
     let reported = nodes.wait_until("the change", |reported| reported.iter().any(is_committed))?;

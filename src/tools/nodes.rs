@@ -161,7 +161,8 @@ impl AdminTargets {
         Ok((leader, response))
     }
 
-    /// Polls the status of all nodes until `is_done` returns true.
+    /// Polls the status of all nodes until `is_done` returns true. After `SETTLE_TIMEOUT`, fails with an error that names
+    /// `action`.
     pub fn wait_until(&self, action: &str, is_done: impl Fn(&[NodeStatus]) -> bool) -> Result<Vec<NodeStatus>, String> {
         let start = Instant::now();
         loop {
@@ -239,8 +240,8 @@ fn explain_no_leader(status: &[NodeStatus]) -> NoLeaderReason {
     if let Some(leader) = reported_leader {
         let is_listed = status.iter().any(|status| status.number("node") == Some(leader));
         let text = format!("node {leader} leads; name its admin door too, with --admin");
-        // If the reported leader responded but does not claim leadership, an election is in progress. An unresponsive node may be
-        // a leader that has just died.
+        // Waiting may help in two cases. If the reported leader responded but does not claim leadership, an election is in
+        // progress. If a node did not respond, it may be a leader that has just died.
         return NoLeaderReason { text, is_transient: is_listed || !failures.is_empty() };
     }
     let text = format!(

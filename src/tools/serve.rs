@@ -57,8 +57,8 @@ pub fn run(args: Args) -> Result<(), String> {
 /// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
 fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions, String> {
     let (config, _) = args.load_config()?;
-    // On a loopback address, clients have all permissions by default. That default must not apply while the admin port still
-    // listens on the old address.
+    // Reject the reload if the admin address or the TLS settings have changed. A new loopback address would grant all permissions
+    // by default, while the admin port still listens on the old address.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
         return Err(
             "the configuration changes the address or certificates of the admin door; restart the node to apply these \
@@ -123,7 +123,8 @@ pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args, String> {
     config::Args::from_toml(&text).map_err(|error| with_path(error.to_string()))
 }
 
-/// Returns whether the data directory is already formatted. If so, the node id and cluster id on disk override those in `config`.
+/// Returns whether the data directory is already formatted. If so, sets `config.node` to the id on disk, and clears
+/// `config.cluster` so that the cluster id on disk applies.
 pub fn load_owner(config: &mut Config) -> Result<bool, String> {
     let owner = runtime::data_dir_owner(config).map_err(|e| e.to_string())?;
     if let Some(node) = owner {

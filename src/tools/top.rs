@@ -98,7 +98,7 @@ impl Screen {
         Ok(Screen)
     }
 
-    /// Overwrites the old text instead of clearing it, to avoid flicker.
+    /// Shows `text` on the screen. It overwrites the old text instead of clearing it first, to avoid flicker.
     fn draw(&self, text: &str) -> io::Result<()> {
         let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
         let (rows, columns) = size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()));

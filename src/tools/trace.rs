@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::tools::http;
 use crate::tools::nodes::{AdminTargets, unreachable_error};
 
-/// Allows time for the contacted node to query all members, which may take several seconds.
+/// The timeout of a trace request. The contacted node queries all members, which may take several seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]

@@ -135,7 +135,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             "4lw.commands.whitelist" => {
                 zk.zk_words = Some(value.split(',').map(|word| word.trim().to_string()).collect());
             }
-            // Off by default in ZooKeeper.
+            // In ZooKeeper, this key enables nodes with a TTL. It is off by default there.
             "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(value == "true"),
             "enforceQuota" => zk.zk_enforce_quota = Some(value == "true"),
             "jute.maxbuffer" => zk.zk_frame = Some(number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT)),

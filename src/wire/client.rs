@@ -60,7 +60,7 @@ pub struct GrpcClient {
     pub timeout: String,
 }
 
-/// A window update is sent after this many bytes.
+/// The client sends a window update each time it has received this many bytes.
 const WINDOW_UPDATE_BYTES: u32 = 1 << 30;
 
 impl GrpcClient {
@@ -158,7 +158,7 @@ impl GrpcClient {
         });
     }
 
-    /// The received bytes of a call's incomplete message.
+    /// The number of bytes received so far of a call's incomplete message.
     pub fn buffered(&self, stream: u32) -> usize {
         self.calls.get(&stream).map_or(0, |call| call.input.len())
     }

@@ -65,7 +65,7 @@ impl<'a> Parser<'a> {
             let Some(name) = self.parse_name()? else { return Ok(items) };
             let mut labels = Vec::new();
             let value = loop {
-                // Each label wraps the value in another object.
+                // Each label wraps the value in another object, so labels count towards the nesting limit.
                 let Some(depth) = depth.checked_sub(labels.len() as u32) else {
                     return self.syntax_error("less nesting");
                 };

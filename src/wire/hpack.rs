@@ -298,7 +298,7 @@ mod tests {
         let mut out = Vec::new();
         assert_eq!((huffman_decode(&encoded, &mut out), out), (Some(()), all_bytes));
         for input in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
-            // Eight bits of padding; padding with zeros; more than a byte of padding; the EOS code.
+            // The inputs are, in order: eight bits of padding, padding with zeros, more than a byte of padding, and the EOS code.
             assert_eq!(huffman_decode(input, &mut Vec::new()), None, "{input:?}");
         }
     }

@@ -267,7 +267,7 @@ impl RequestReader {
     }
 }
 
-/// Decodes percent escapes. With `plus_as_space`, `+` becomes a space.
+/// Decodes percent escapes. With `plus_as_space`, `+` becomes a space. Returns `None` if an escape is malformed.
 pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
     if !text.iter().any(|byte| matches!(byte, b'%' | b'+')) {
         return Some(text.to_vec());

@@ -40,7 +40,7 @@ pub enum Kind {
 /// The maximum nesting depth of messages.
 const DEPTH_MAX: u32 = 140;
 
-/// Clients may omit padding or use the URL-safe alphabet. As in Go, trailing bits are ignored.
+/// The base64 settings for client input. Clients may omit the padding. As in Go, trailing bits are ignored.
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
     .with_decode_allow_trailing_bits(true);
@@ -212,7 +212,8 @@ fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> 
     Ok(())
 }
 
-/// Parses the content of a string, so that numbers may be quoted. Returns other values unchanged.
+/// Parses the content of a string as JSON, so that numbers may be quoted. Returns `None` if that content is invalid or has
+/// surrounding whitespace. Returns other values unchanged.
 fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
     match value {
         Value::String(text) if text.trim_ascii() != text => None,
@@ -252,7 +253,7 @@ pub fn from_protobuf(schema: &Message, message: &[u8]) -> String {
     out
 }
 
-/// Appends bytes as a quoted string in base64. It encodes through a small buffer, so the output needs no zeros first.
+/// Appends `bytes` as a quoted base64 string. Encodes through a small buffer, which avoids zero-filling `out` first.
 pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
     let mut buffer = [0; 1024];
     out.reserve(bytes.len().div_ceil(3) * 4 + 2);
@@ -336,7 +337,7 @@ macro_rules! messages {
     };
     (@kind i64) => { $crate::json::Kind::Signed };
     (@kind u64) => { $crate::json::Kind::Unsigned };
-    // A u32 maps to a plain JSON number, so it is encoded as an enum without names.
+    // A u32 must appear as an unquoted JSON number. An enum without names produces exactly that.
     (@kind u32) => { $crate::json::Kind::Enum(&[]) };
     (@kind bool) => { $crate::json::Kind::Bool };
     (@kind text) => { $crate::json::Kind::Text };

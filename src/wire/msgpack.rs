@@ -6,7 +6,8 @@ use super::DecodeError;
 
 /// The maximum nesting depth.
 const DEPTH_MAX: usize = 32;
-/// The maximum number of nested values. One byte of input can take up to 50 bytes of memory.
+/// The maximum total number of elements in one parsed value. This bounds memory, because one byte of input can take up to 50
+/// bytes.
 const VALUES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Debug, PartialEq)]

@@ -19,7 +19,8 @@ const PATTERN_LEN_MAX: usize = 4 << 10;
 /// The maximum size of a compiled pattern. This keeps compilation below about 2 ms.
 const COMPILED_SIZE_MAX: usize = 64 << 10;
 
-/// The capacity of one generation of a thread's cache. It exceeds the number of patterns in all events that the catalog retains.
+/// The capacity of each of the two maps in a thread's `PatternCache`. It exceeds the number of patterns in all events that the
+/// catalog retains.
 const CACHE_CAPACITY: usize = 800;
 
 /// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.

@@ -156,7 +156,7 @@ pub fn put_message(out: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>
         out[start - 1] = length as u8;
         return;
     }
-    // The length needs more than the one reserved byte.
+    // The length needs more than the one reserved byte, so shift the message to make room.
     let extra_bytes = varint_len(length as u64) - 1;
     out.resize(out.len() + extra_bytes, 0);
     out.copy_within(start..start + length, start + extra_bytes);

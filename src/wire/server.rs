@@ -23,7 +23,7 @@ use super::http2::{
 /// The receive windows of a stream and of the connection.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// A window update is sent after this many bytes.
+/// The server sends a window update each time it has consumed this many bytes.
 const WINDOW_UPDATE_BYTES: i64 = 1 << 20;
 /// The maximum number of concurrent streams. Some clients keep hundreds open permanently.
 pub const STREAMS_MAX: usize = 10_000;
@@ -307,7 +307,7 @@ impl<C> Server<C> {
             }
             return Ok(Some(Event::Request { stream, headers, end_stream }));
         }
-        // Request trailers. They matter only because they end the stream.
+        // Headers on an existing stream are request trailers. They matter only because they end the stream.
         Ok(self.stream_index(stream).filter(|_| end_stream).map(|index| {
             self.streams[index].is_half_closed = true;
             Event::Data { stream, bytes: &[], end_stream: true }
@@ -357,7 +357,7 @@ impl<C> Server<C> {
                     return Err(connection_error(error::PROTOCOL_ERROR, "MAX_FRAME_SIZE is below 16384"));
                 }
                 setting::MAX_FRAME_SIZE => self.frame_max = (value as usize).min(FRAME_MAX),
-                _ => {} // The table size is irrelevant: the encoder uses no dynamic table.
+                _ => {} // Ignore the rest, including HEADER_TABLE_SIZE: the encoder uses no dynamic table.
             }
         }
         Ok(())

@@ -110,7 +110,7 @@ fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
         let (path, value) = if latencies.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
         errors.extend(client.call(path, &encode_pair(b"good", value)).err());
         latencies.push(due_at.elapsed().as_micros() as u64);
-        due_at += Duration::from_millis(47); // No attack has this period.
+        due_at += Duration::from_millis(47); // No attack has this period, so the samples do not fall in step with one.
     }
     let mut sorted = latencies.clone();
     sorted.sort_unstable();

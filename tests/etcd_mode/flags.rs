@@ -1,4 +1,4 @@
-//! Flags and commands that few installations use.
+//! Tests of the etcd flags and commands that few installations use.
 
 use std::os::unix::net::UnixStream;
 
@@ -63,7 +63,8 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
 
 #[test]
 fn a_unix_socket_serves_also_after_a_kill() {
-    let (dir, peer_addr) = (tempfile::tempdir().unwrap(), free_port()); // The path of a socket must be short.
+    // Use the system's temporary directory, because a socket's path must be short.
+    let (dir, peer_addr) = (tempfile::tempdir().unwrap(), free_port());
     let (tmp, socket) = (temp_dir(), dir.path().join("socket"));
     let mut flags = member_flags(tmp.path(), "a", &[("a", peer_addr, peer_addr)], &[]);
     flags.extend(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}", socket.display())));

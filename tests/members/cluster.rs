@@ -76,7 +76,7 @@ impl TestCluster {
         self.members[id - 1].admin
     }
 
-    /// A command with the configuration of a member.
+    /// Builds a `quorate` command with `args` and the flags of member `id`.
     pub fn command(&self, id: usize, args: &[&str]) -> Command {
         let Member { peer, admin, native, zk, consul, .. } = &self.members[id - 1];
         let members = ALL_NODES.map(|id| format!("{id}={}", self.members[id - 1].peer)).join(",");
@@ -94,7 +94,8 @@ impl TestCluster {
     /// Creates each data directory by a separate run of the command, and starts the members.
     pub fn bootstrap(&mut self, args: &[&str]) {
         ALL_NODES.into_iter().for_each(|id| assert_success(&mut self.command(id, args)));
-        // Members with different first snapshots never become ready, so these files are compared before the start.
+        // Compare the members' first snapshots before the start. If they differed, the members would never become ready, and the
+        // test would only time out.
         if args != ["format"] {
             let files = ALL_NODES.into_iter().flat_map(|id| fs::read_dir(self.data_dir(id)).unwrap().flatten());
             let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));

@@ -117,7 +117,8 @@ fn a_running_node_reloads_its_configuration() {
         |code: &str| request(admin, "DELETE", "/plan").starts_with(&format!("HTTP/1.1 {code} ")).then_some(());
     let is_denied = || delete_plan("403");
     poll_until(TIMEOUT, is_denied).expect("operations are refused");
-    // This file has no permission settings, but it also changes the admin address, so the node must not apply it.
+    // Applying this file would remove the permission settings. It also changes the admin address, so the node must reject the
+    // whole file.
     write_at(free_port(), "");
     let is_reported = || get(admin, "/status").contains("changes the address").then_some(());
     poll_until(TIMEOUT, is_reported).expect("the status says why nothing changes");

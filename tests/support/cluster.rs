@@ -50,7 +50,7 @@ impl Cluster {
         Cluster::spawn(name, || Command::new(program), &[], 3, None).expect("that takes no mounts")
     }
 
-    /// Passes these flags to `quorate dev`.
+    /// Starts a cluster of three nodes, and passes `flags` to `quorate dev`.
     pub fn start_with(name: &str, flags: &[&str]) -> Cluster {
         Cluster::spawn(name, || Command::new(QUORATE), flags, 3, None).expect("that takes no mounts")
     }

@@ -26,7 +26,7 @@ pub fn assert_equal_states(members: &[(SocketAddr, PathBuf)], step: &str) -> Pat
     let request = || members.iter().find_map(|(admin, _)| admin_json(*admin, "POST", "/snapshot")["index"].as_u64());
     let snapshots = poll_until(TIMEOUT, || {
         let min_index = request()?;
-        // A change of the leader can drop the request.
+        // Wait only briefly and then repeat the request, because a change of the leader can drop it.
         poll_until(TIMEOUT / 10, || {
             let downloads: Vec<_> = members.iter().map(|member| download(member, min_index)).collect::<Option<_>>()?;
             downloads.iter().all(|(_, trailer)| trailer.index == downloads[0].1.index).then_some(downloads)

@@ -192,7 +192,7 @@ impl Lan {
                 let (namespace, address, device) = (self.namespace(id), self.address(other), self.node_veth(id));
                 let mut command = Command::new("ip");
                 command.args(["-n", &namespace, "neigh", "del", &address, "dev", &device]);
-                let _ = command.stderr(Stdio::null()).status(); // Some entries do not exist.
+                let _ = command.stderr(Stdio::null()).status(); // This fails harmlessly if the entry does not exist.
             }
         }
     }
@@ -217,7 +217,7 @@ impl Drop for Lan {
     }
 }
 
-/// Returns whether the command succeeded.
+/// Runs the `ip` command with `args`, and returns whether it succeeded.
 fn ip(args: &[&str]) -> bool {
     Command::new("ip").args(args).status().is_ok_and(|status| status.success())
 }

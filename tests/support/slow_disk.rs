@@ -11,7 +11,7 @@ impl SlowDisk {
     pub fn throttle(dir: &Path, pid: i32, writes_per_second: u32) -> Option<SlowDisk> {
         let device = std::fs::metadata(dir).ok()?.dev();
         let (major, minor) = (libc::major(device), libc::minor(device));
-        // A partition is throttled with its whole disk.
+        // The limit applies to a whole disk, so for a partition, find the disk that contains it.
         let disk = PathBuf::from(format!("/sys/dev/block/{major}:{minor}")).canonicalize().ok()?;
         let disk = if disk.join("partition").exists() { disk.parent()?.to_owned() } else { disk };
         let device_number = std::fs::read_to_string(disk.join("dev")).ok()?.trim().to_owned();

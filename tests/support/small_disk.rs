@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::poll_until;
 
-/// Large enough for two snapshots and the log between them. A long test would fill a smaller disk even without the ballast. The
-/// image file is sparse.
+/// The size of the file system that `mount_over` creates. It holds two snapshots and the log between them. A long test would fill
+/// a smaller disk even without a `Ballast` file. The image file is sparse.
 const MEGABYTES: u64 = 3_000;
 const FREE_MEGABYTES: u64 = 8;
 

@@ -218,7 +218,7 @@ impl Writer {
         let writer = self.rng.below(self.shared.histories.len() as u64) as usize;
         let expected = {
             let history = self.shared.histories[writer].lock().unwrap();
-            // The latest writes are the most likely to be lost.
+            // Prefer a recent write, because the latest writes are the most likely to be lost.
             let skip = self.rng.below(4) as usize * self.rng.below(20) as usize;
             history.acked.iter().rev().nth(skip).map(|(key, acked)| (key.clone(), acked.clone()))
         };

@@ -35,7 +35,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     };
     let streams = Vec::from_iter((0..100).map(handshake));
     connect(native, &authority.ca, Some(&server_cert), TIMEOUT).unwrap();
-    // The wait is shorter than the timeout of a handshake.
+    // Wait for less than the handshake timeout, so that only the memory limit can have closed a connection.
     let has_closed = |_| {
         std::thread::sleep(Duration::from_millis(100));
         streams.iter().any(is_closed)

@@ -23,7 +23,7 @@ pub const CASES: &[Case] = &[
     Case { name: "kv: a lease revoked with all its keys", min_turns: 20, run: revocation },
     Case { name: "kv: leases and the keys of one are listed", min_turns: 0, run: lease_lists },
     Case { name: "kv: history that a watch asks for", min_turns: 0, run: history },
-    // The door executes only a few ranges at a time, so no turn ends with work remaining.
+    // `min_turns` is 0 because the door executes only a few ranges at a time, so no turn ends with work remaining.
     Case { name: "kv: ranges asked for all at once", min_turns: 0, run: ranges },
     Case { name: "kv: one change for as many watches as there may be", min_turns: 2, run: watches },
     Case { name: "kv: a client leaves with all its watches", min_turns: 0, run: disconnect_watchers },

@@ -107,7 +107,7 @@ fn finish_multi(mut record: Vec<u8>) -> Vec<u8> {
     record
 }
 
-/// Creates children of `/parent`, and the parent if it does not exist.
+/// Creates `count` children of `parent`, and the parent itself if it does not exist.
 fn fill(harness: &mut Harness, client: u32, parent: &str, count: usize, flags: i32) {
     call(harness, client, op::CREATE, &create(parent.as_bytes(), b"", acl::OPEN, 0));
     for from in (0..count).step_by(10_000) {

@@ -141,7 +141,7 @@ fn statuses(mut input: &[u8]) -> Vec<u16> {
         match response.take_body(&mut input, 1 << 30).expect("a valid body") {
             BodyStatus::Complete => {}
             BodyStatus::Partial => panic!("the body is incomplete"),
-            BodyStatus::UntilClose => input = &[], // A response to HTTP/1.0.
+            BodyStatus::UntilClose => input = &[], // An HTTP/1.0 body extends to the end of the input.
         }
         codes.push(response.status);
     }

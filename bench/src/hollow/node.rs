@@ -48,7 +48,8 @@ struct Peer {
     sent_commit: Index,
 }
 
-/// Linearizable reads that wait for a read round to start or to be confirmed.
+/// Linearizable reads that wait for a read round to start or to be confirmed. In a round, a quorum confirms the leader for a
+/// group of reads.
 #[derive(Default)]
 struct PendingReads {
     unsent: Vec<(ConnId, u64)>,

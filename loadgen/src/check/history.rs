@@ -69,7 +69,8 @@ impl HistoryWriter {
                 OpKind::Write => HistoryOp::Write,
                 OpKind::Read => self.read_op,
                 OpKind::VerifyRead => HistoryOp::Read,
-                // Values written during set-up are overwritten before the first read.
+                // The history records only plain reads and writes. It can omit the set-up, whose values are overwritten before
+                // the first read.
                 OpKind::CreateRoot | OpKind::Create | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {
                     return;
                 }

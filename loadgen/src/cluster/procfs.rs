@@ -45,7 +45,8 @@ pub fn usage(pid: u32) -> Option<Usage> {
             }
         }
     }
-    // `schedstat`, if enabled, has nanosecond precision, but only the tick-based time includes threads that have exited.
+    // Take the larger of the two CPU times. `schedstat`, if enabled, has nanosecond precision, but only the tick-based time
+    // includes threads that have exited.
     usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
     if let Ok(io) = fs::read_to_string(format!("/proc/{pid}/io")) {
         usage.disk_write_bytes =

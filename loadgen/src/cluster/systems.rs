@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::types::Protocol;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Avoids the ports of clusters that were started by hand.
+/// The `--port-offset` for `quorate dev`. It avoids the ports of clusters that were started by hand.
 const PORT_OFFSET: &str = "18200";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -202,7 +202,7 @@ impl Drop for RunningCluster {
             }
         }
         let _ = fs::remove_dir_all(&self.data_dir);
-        // Succeeds only if the folder is empty.
+        // Also remove the parent directory. This succeeds only if it is empty.
         let _ = self.data_dir.parent().map_or(Ok(()), |parent: &Path| fs::remove_dir(parent));
     }
 }

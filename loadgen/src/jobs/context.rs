@@ -221,7 +221,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(result)
     }
 
-    /// Like `run_batch`, but retries failed requests, because the server may be busy. Fails after `ATTEMPTS` attempts.
+    /// Like `run_batch`, but retries failed requests, because the server may be busy. Fails after `ATTEMPTS_MAX` attempts.
     pub(crate) fn run_batch_with_retries(
         &mut self,
         clients: Range<usize>,

@@ -13,7 +13,8 @@ use crate::load::run::RunError;
 use crate::plan::Plan;
 
 const WATCH_TIMEOUT: u64 = 60 * SECOND;
-/// The pause between setting the watches and the write. It is needed because Consul does not acknowledge a blocking query.
+/// The pause between setting the watches and the write. It lets the watches reach the server, because Consul does not acknowledge
+/// a blocking query.
 const SETTLE_TIME: u64 = 300 * MILLI;
 const NOTIFICATION_TIMEOUT: u64 = 20 * SECOND;
 
@@ -131,7 +132,7 @@ fn write_and_wait<T: ClientProtocol>(
     let expected = ctx.plan.clients() as u64;
     ctx.pool.send(writer, change, 2);
     let mut notifications = Notifications { count: 0, last_at: write_time };
-    // The caller counts the watchers that were not notified in time.
+    // Ignore a timeout: the caller counts the watchers that were not notified in time.
     let _ = ctx.run_until(write_time + NOTIFICATION_TIMEOUT, |_, received| {
         if received.event == Event::WatchFired {
             notifications.count += 1;

@@ -80,7 +80,7 @@ impl<'a> Aggregator<'a> {
         let end = self.start + self.plan.secs * SECOND;
         observer.on_second(self.plan, tick_start.saturating_sub(self.origin) / SECOND + 1, &stats);
         if tick_start + SECOND / 2 < self.start {
-            return; // In the warm-up.
+            return; // Warm-up seconds are not recorded.
         }
         let index = (tick_start + SECOND / 2 - self.start) / SECOND;
         self.histograms.push((index, PackedHistograms::from_stats(&stats)));

@@ -152,7 +152,7 @@ impl<D: Driver> Engine<D> {
         ServerError { server: self.settings.servers[link.server], reason }
     }
 
-    /// Sets how many operations each connection may have outstanding.
+    /// Sets how many operations each connection may have outstanding. `None` lets a connection use all its slots.
     pub fn set_depth(&mut self, depth: Option<usize>) {
         self.depth = depth.unwrap_or(SLOTS_MIN.max(self.settings.depth));
         for index in 0..self.links.len() {
@@ -352,7 +352,8 @@ impl<D: Driver> Engine<D> {
                 return Some(now);
             }
             Err(error) => {
-                // An untrusted certificate will still be untrusted at the next attempt.
+                // A TLS error in the first handshake is fatal, because an untrusted certificate would still be untrusted at the
+                // next attempt.
                 let is_tls_error = error.kind() == io::ErrorKind::Other;
                 self.wrong_protocol |= is_tls_error && link.is_first_handshake();
                 self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());

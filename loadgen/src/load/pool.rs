@@ -323,7 +323,7 @@ impl<T: ClientProtocol> ClientPool<T> {
         let client = &mut self.clients[index];
         let Some(pipe) = &mut client.pipe else { return };
         client.last_send = self.clock.now();
-        // A broken socket is handled by the next read.
+        // Ignore a write error, because the next read detects the broken socket.
         let is_flushed = pipe.flush().unwrap_or(true);
         if is_flushed == client.wants_write {
             client.wants_write = !is_flushed;

@@ -45,7 +45,8 @@ pub fn is_serving(plan: &Plan) -> bool {
     run_op(plan, Op { kind, key: 0, stamp: 1 }).is_some()
 }
 
-/// Runs one operation. Returns the stamp that was read, if it succeeds.
+/// Runs one operation. Returns the stamp of the value that it read, or `None` if it fails. A stamp is the number that identifies
+/// a written value.
 pub fn run_op(plan: &Plan, op: Op) -> Option<u64> {
     match plan.target {
         Protocol::Zk => run_op_with::<ZkDriver>(plan, op),

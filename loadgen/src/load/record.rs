@@ -56,9 +56,9 @@ pub struct Stats {
     pub late_sends: u64,
     /// Open-loop operations that had to wait for a free slot. They indicate a slow server.
     pub queued: u64,
-    /// Operations of the window that were sent.
+    /// Operations that were due within the measurement window and were sent.
     pub sends: u64,
-    /// Operations of the window that never found a free slot.
+    /// Operations that were due within the measurement window but were never sent, because no connection had a free request slot.
     pub unsent: u64,
     pub reconnects: u64,
     /// Retries of conditional writes that conflicted with another client's write.
@@ -222,7 +222,8 @@ impl GapTracker {
         sorted.unwrap_or_default()
     }
 
-    /// Called when a write is acknowledged, and when the window begins and ends.
+    /// Ends the current gap and starts the next. Called when a write is acknowledged, and when the measurement window begins and
+    /// ends.
     pub fn on_write(&self, now: u64) {
         // Threads may report out of order. `fetch_max` keeps `last_write` monotonic, so exactly one thread sees each gap.
         let previous = self.last_write.fetch_max(now, Ordering::Relaxed);

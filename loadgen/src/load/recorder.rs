@@ -34,9 +34,9 @@ pub struct Recorder {
     /// In an open loop, the service time (from the actual send) is recorded in addition to the latency (from the intended start).
     is_open_loop: bool,
     pub history_writer: Option<HistoryWriter>,
-    /// The failed operations. `Some` only during the preload.
+    /// The failed operations. `Some` only during the preload and for probes.
     pub failures: Option<Vec<FailedOp>>,
-    /// The stamp of the last value read. Updated only during the preload.
+    /// The stamp (identifying number) of the last value read. Updated only while `failures` is `Some`.
     pub last_stamp: u64,
 }
 
@@ -160,7 +160,7 @@ impl Recorder {
     /// Sends the counts since the last tick to the main thread.
     pub fn flush(&mut self) {
         let stats = std::mem::take(&mut self.stats);
-        // The main thread drops the receiver only when the whole run has failed.
+        // Ignore a send error, because the main thread drops the receiver only when the whole run has failed.
         let _ = self.ticks.send(Tick { start: self.tick_start, stats });
     }
 

@@ -82,7 +82,7 @@ fn sleep(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
 
 #[derive(Debug)]
 pub struct Measurement {
-    /// Length of the window.
+    /// The length of the measurement window.
     pub secs: f64,
     pub total: Stats,
     /// The statistics of each phase of the plan.

@@ -159,7 +159,8 @@ pub struct OpenLoop {
 }
 
 impl OpenLoop {
-    /// `paces` is this source's share of the schedule. Operations are scheduled from `start` until the end of the last pace.
+    /// Creates a source that schedules operations from `start` until the end of the last pace. A pace is a period with a constant
+    /// rate, and `paces` is this source's share of the schedule.
     pub fn new(
         generator: OpGenerator,
         mut pacing_rng: Rng,
@@ -190,7 +191,8 @@ impl Source for OpenLoop {
             if intended_at < pace.until {
                 break pace.interval;
             }
-            // If a slow pace would schedule a start after its own end, the start moves to the beginning of the next pace.
+            // This pace has ended. A slow pace may have scheduled the next start far beyond its own end, so limit that start to
+            // one interval into the following pace.
             intended_at = intended_at
                 .min(pace.until + self.paces.iter().rev().nth(1).map_or(0, |next_start| next_start.interval as u64));
             self.next_start = self.next_start.min(intended_at as f64);

@@ -19,7 +19,7 @@ use crate::plan::keys::KeyPicker;
 use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict};
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
-/// An operation that was due but found no slot may still be sent for this long after the window.
+/// How long after the measurement window an operation may still be sent, if it was due earlier but no request slot was free.
 const UNSENT_GRACE: u64 = SECOND;
 /// The maximum number of attempts to preload a key.
 const PREPARE_ATTEMPTS: usize = 5;
@@ -191,7 +191,7 @@ impl<D: Driver> Worker<'_, D> {
         if let Some(error) = self.engine().last_error() {
             *self.shared.last_error.lock().expect("no thread panics with it") = Some(error);
         }
-        // The measurements remain valid even if the history is incomplete.
+        // Report these failures only as notes, because the measurements remain valid even if the history is incomplete.
         if records_history && let Err(error) = self.read_all() {
             self.shared.add_note(format!("the keys could not be read back: {}", error.into_message()));
         }

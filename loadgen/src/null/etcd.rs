@@ -24,8 +24,8 @@ impl Responder for EtcdResponder {
         let header = [0x08, 1, 0x10, 2, 0x18, 3, 0x20, 4]; // cluster, member, revision, term
         let mut message = vec![0x0a, header.len() as u8];
         message.extend_from_slice(&header);
-        // Field 2 means `succeeded` after a transaction, and is the token after an authentication. A put has no such
-        // field, and its clients ignore it.
+        // This response also serves transactions and authentications. Field 2 appears twice: as a transaction's `succeeded` and
+        // as an authentication's token. Clients that sent a put ignore it.
         let put_response = grpc_frame(&[&message[..], b"\x10\x01\x12\x01t"].concat());
         let mut record = b"\x0a\x01k\x10\x02\x18\x03\x20\x01\x2a".to_vec(); // key, create, mod, version, value
         put_varint(&mut record, value_size as u64);
@@ -91,7 +91,8 @@ impl Responder for EtcdResponder {
 impl EtcdResponder {
     fn write_response(&mut self, stream: u32, message: &[u8], out: &mut Vec<u8>) {
         self.has_seen_op = true;
-        // `message` is the request's last frame. For a put that spans several frames, it does not begin with a key.
+        // A range request has a key (field 1) and no value (field 2). `message` is only the request's last frame. For a put that
+        // spans several frames it does not begin with a key, so it is not mistaken for a range.
         let mut request_fields = fields(message.get(5..).unwrap_or_default());
         let is_range = matches!(request_fields.next(), Some((1, Value::Bytes(_))))
             && !matches!(request_fields.next(), Some((2, _)));

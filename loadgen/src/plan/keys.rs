@@ -136,7 +136,7 @@ mod tests {
     fn zipfian_draws_the_first_rank_with_the_expected_frequency() {
         let mut counts = counts(Distribution::Zipfian, false);
         counts.sort_unstable();
-        // 1 / zeta(100, 0.99) is 0.189.
+        // The most frequent key should get 1 / zeta(100, 0.99) = 0.189 of the 100,000 draws.
         assert!((18_400..19_400).contains(&counts[99]), "{counts:?}");
         assert!(counts[98] * 100 / counts[99] > 45, "rank 1 is about half of rank 0");
     }

@@ -109,7 +109,8 @@ fn late_share(measurement: &Measurement) -> f64 {
     }
 }
 
-/// Whether the throughput exceeds half of the client's ceiling, so that the client may affect the results.
+/// Whether the throughput exceeds half of the client's ceiling (its rate against a null server), so that the client may affect
+/// the results. Returns `None` if the ceiling was not measured.
 pub fn is_client_bound(plan: &Plan, measurement: &Measurement) -> Option<bool> {
     let ceiling = measurement.ceiling?;
     let ops = (measurement.total.ok() * plan.batch as u64) as f64 / measurement.secs;
@@ -122,14 +123,15 @@ fn client_utilization(plan: &Plan, measurement: &Measurement) -> f64 {
 
 pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> Value {
     let total = &measurement.total;
-    // The usage of servers that were replaced by a restart is unknown.
+    // Omit the servers' CPU time if the fault restarts servers, because the usage of their new processes is unknown.
     let no_restarts = !plan.fault.as_ref().and_then(|fault| fault.harm).is_some_and(FaultKind::needs_restart);
     let server_cpu: Option<u64> = (no_restarts && !measurement.servers.is_empty())
         .then(|| measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum());
     let problems = find_problems(plan, measurement);
     let total_cost =
         Cost { ops: total.ok() * plan.batch as u64, server_cpu, client_cpu: Some(measurement.client_cpu_us) };
-    // The cost of a mixed load cannot be split between reads and writes.
+    // Report a cost for reads or for writes only if all successful operations were of that kind. The CPU time of a mixed load
+    // cannot be split.
     let cost_of = |op_stats: &OpStats| {
         if op_stats.ok == total.ok() { total_cost } else { Cost { ops: 0, server_cpu: None, client_cpu: None } }
     };

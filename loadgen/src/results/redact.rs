@@ -18,7 +18,7 @@ impl PathRedactor {
     fn new(folders: impl IntoIterator<Item = (Option<PathBuf>, &'static str)>) -> PathRedactor {
         let entries = folders.into_iter().filter_map(|(path, name)| {
             let path = path?.to_str()?.trim_end_matches('/').to_string();
-            // The root and relative paths reveal nothing.
+            // Skip relative paths and the root, which is empty after trimming. They reveal no local names.
             path.starts_with('/').then_some((path, name))
         });
         let mut folders: Vec<_> = entries.collect();

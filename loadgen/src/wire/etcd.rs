@@ -111,7 +111,8 @@ impl Driver for EtcdDriver {
 }
 
 impl EtcdDriver {
-    /// Sends `message`. Skips stream ids whose entry in `streams` is in use. That is rare with four entries per call.
+    /// Sends `self.message` on a new stream. Skips stream ids whose entry in `streams` is in use. That is rare, because the table
+    /// has at least four entries per outstanding call.
     fn send(&mut self, method: HeaderField, tag: u32, out: &mut Vec<u8>) {
         while self.streams[self.stream_slot(self.connection.next_stream_id)].0 != 0 {
             self.connection.next_stream_id += 2;

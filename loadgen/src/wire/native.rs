@@ -163,8 +163,8 @@ impl Driver for NativeDriver {
         frame[8..16].copy_from_slice(&u64::from(tag).to_le_bytes());
         for (index, &offset) in template.key_offsets.iter().enumerate() {
             self.key.clear();
-            // The further keys of a batch wrap around. The first key must not wrap, because an inserted key lies beyond
-            // `spec.keys`.
+            // The later keys of a batch wrap around at `spec.keys`. The first key must not wrap, because an inserted key lies
+            // beyond `spec.keys`. A compare-and-swap repeats the same key at every offset.
             let uses_op_key = index == 0 || op.kind == OpKind::CompareAndSwap;
             let key = if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.keys };
             self.spec.push_key(key, &mut self.key);

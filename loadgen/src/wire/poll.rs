@@ -25,7 +25,8 @@ pub struct Poll {
 
 impl Poll {
     pub fn open() -> io::Result<Poll> {
-        // The kernel may delay a thread's timers by 50 us to save wake-ups, which would delay intended starts.
+        // Minimize the timer slack. By default the kernel may delay a thread's timers by 50 us to save wake-ups, so scheduled
+        // requests would be sent late.
         rustix::thread::set_current_timer_slack(NonZeroU64::new(1))?;
         Ok(Poll { epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?, events: Vec::with_capacity(EVENTS_MAX) })
     }

@@ -13,7 +13,7 @@ fn read_all(file: &[u8]) -> Result<(), Error> {
     checksum_result.and(validate_result).and(read_result).and(hash_result).map(|_| ())
 }
 
-/// Also checks that corruption cannot make the reader loop forever.
+/// Random corruption must not make the reader panic or loop forever.
 #[test]
 fn random_damage_is_reported_or_harmless() {
     let files = [UNCOMPACTED_DB, COMPACTED_ONCE_DB, COMPACTED_TWICE_DB, NESTED_DB].map(load_fixture);
@@ -40,7 +40,7 @@ fn random_damage_is_reported_or_harmless() {
             file.truncate(rng.below(file.len() as u64) as usize);
         }
         if rng.chance(0.1) && file.len() > 2048 {
-            // A valid meta page with random contents.
+            // Install a meta page that has a valid checksum but random contents.
             let mut number = || rng.next_u64() >> rng.below(64);
             let [root, freelist, pages] = [number(), number(), number()];
             let (page_size, mut bytes) = (1 << rng.between(10, 13), Vec::new());

@@ -176,7 +176,7 @@ fn nested_buckets_are_read() {
     let file = load_fixture(NESTED_DB);
     let mut database = Database::open(&file[..]).unwrap();
     assert!(!database.verify_checksum().unwrap(), "it has none");
-    // One term per bucket. The first bucket has 500 keys, minus 70, plus one with a long value.
+    // The sum adds up the keys of each bucket. The first bucket has 431: 500 keys, minus 70, plus one with a long value.
     assert_eq!(database.validate().unwrap(), 431 + 1 + 60 + 1);
     assert!(database.bucket("empty").unwrap().unwrap().next().unwrap().is_none());
     assert!(database.bucket("nowhere").unwrap().is_none());

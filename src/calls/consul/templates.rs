@@ -60,7 +60,7 @@ const EVENT_PARAMS: Parameters =
     &[("node", "<pattern>"), ("service", "<pattern>"), ("tag", "<pattern>"), ("name", "<word>")];
 const ACL_PARAMS: Parameters = &[("expanded", "true"), ("policy", "<id>"), ("role", "<id>")];
 
-/// The first template with a matching prefix applies.
+/// The templates of all routes. The first template with a matching prefix applies.
 pub const TEMPLATES: &[RouteTemplate] = &[
     template("kv/", "<word>", KV_PARAMS, "<word>"),
     template("txn", "", &[], "@txn"),

@@ -14,7 +14,7 @@ const ZNODES_MAX: usize = 200_000;
 /// The maximum number of lock queues that a scan records.
 const QUEUES_MAX: usize = 10_000;
 
-/// The queue of one lock: the number of contenders, the lowest sequence number, and its owner, who holds the lock.
+/// The queue of one lock. `holder` is the session or lease with the lowest sequence number, which holds the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockQueue {
     pub contenders: u64,

@@ -133,7 +133,7 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
     create(&mut machine, idle, "/jobs", 0);
     create(&mut machine, first, "/jobs/a-lock-", EPHEMERAL_SEQUENTIAL);
     create(&mut machine, second, "/jobs/b-lock-", EPHEMERAL_SEQUENTIAL);
-    // More znodes than one turn scans.
+    // Create more znodes than one turn can scan, so that the scan must resume.
     (0..2_500).for_each(|index| create(&mut machine, second, &format!("/own-{index}"), EPHEMERAL));
     for lease in [0x1f, 0x2f] {
         let grant = ops::Grant { lease, ttl_s: 60 };
@@ -191,7 +191,7 @@ fn the_readable_history_of_a_key_is_paginated() {
     let delete = ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() };
     apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Delete(delete).encode());
     let page = render_page(&browser, &machine, "history", "at=k");
-    // The first write has revision 2.
+    // The first write has revision 2, so the deletion after `ROWS_MAX + 20` puts has this revision.
     let newest = ROWS_MAX + 22;
     let versions = rows(&page, ["revision", "put"]);
     assert_eq!((versions.len(), &versions[0]), (ROWS_MAX, &[newest.to_string(), "null".into()]));

@@ -1,13 +1,13 @@
-//! Limits memory that clients cause, but that belongs to no connection of an edge.
+//! Limits the memory that the node holds for clients outside any connection of an edge, such as for forwarded requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Only charges up to this size may use the last eighth of a budget, so large ones cannot block all others. A larger
-/// charge may use it while nothing else is charged.
+/// The largest charge that counts as small. The last eighth of a budget is reserved for small charges, so that large ones cannot
+/// block all others. A large charge may use the reserve only while nothing else is charged.
 const SMALL_CHARGE_MAX: usize = 64 << 10;
 
-/// A number of bytes that threads share. A clone refers to the same bytes. The default has no limit.
+/// A memory limit in bytes that several threads share. All clones count against the same limit. The default budget is unlimited.
 #[derive(Clone, Debug)]
 pub struct Budget {
     limit: usize,
@@ -43,7 +43,7 @@ impl Budget {
 }
 
 impl Charge {
-    /// Returns false, and changes nothing, if the budget is too low.
+    /// Raises this charge to `bytes` in total. Returns false, and changes nothing, if the budget has too little left.
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
         let (Budget { limit, used }, extra_bytes) = (&self.budget, bytes.saturating_sub(self.bytes));

@@ -20,7 +20,7 @@ pub struct ClusterView {
     pub live: Arc<LiveStatus>,
 }
 
-/// Values that change too often to be sent, and are shared instead.
+/// Status values that change too often to send in each `ClusterView`. The edges read them from shared memory instead.
 #[derive(Debug, Default)]
 pub struct LiveStatus {
     /// When this node last received a message from a leader.

@@ -12,12 +12,12 @@
 //!   never observes a later write from the same edge. It waits for an earlier write only if that write is passed to
 //!   `Cx::read_after`, and its result then arrives between that write's outcome and the next. A session that must keep FIFO
 //!   order, as in ZooKeeper, can therefore issue reads and writes as they arrive.
-//! - **Permissions**: a door checks a write with a linearizable read before it logs it, unless the connection has shown that it may
-//!   write. See `Cx::precheck`.
+//! - **Permissions**: before a door logs a write, it checks the client's permission with a linearizable read. It skips this check
+//!   if the connection has already shown that it may write. See `Cx::precheck`.
 //! - **Responses** are bytes appended to `Cx::out`. They are sent together at the end of the turn.
-//! - **Back-pressure**: if `Cx::can_admit` returns false, `on_bytes` leaves the frame unread and returns `StopReason::NoPermits`.
-//!   When permits are free again, the edge offers the waiting frames, oldest connection first. A request that a session has
-//!   already admitted and queued needs no second check.
+//! - **Back-pressure**: an edge limits its pending requests, and a *permit* is the room for one more. If `Cx::can_admit` returns
+//!   false, `on_bytes` leaves the frame unread and returns `StopReason::NoPermits`. When permits are free again, the edge offers
+//!   the waiting frames, oldest connection first. A request that a session has already admitted and queued needs no second check.
 //! - **Memory**: the edge tracks each session's memory through `Door::memory_usage`, and closes the largest connections when the
 //!   node is short of memory. A door therefore needs no memory limit of its own.
 

@@ -1,8 +1,8 @@
 //! The requests that an edge collects from its sessions, and the connections that wait for the results.
 //!
 //! Writes are encoded directly into the buffer for the order stage, without an allocation per operation. They have consecutive
-//! sequence numbers and complete in order, so a queue tracks them. Reads complete in any order, so a slab tracks them. Permits
-//! limit both.
+//! sequence numbers and complete in order, so a queue tracks them. Reads complete in any order, so a slab tracks them.
+//! `RequestLimits` bounds both.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -289,7 +289,7 @@ impl<'a> Cx<'a> {
         self.link.close_reason.get_or_insert(reason);
     }
 
-    /// Notes that the client has shown valid credentials. See `Net::mark_authenticated`.
+    /// Notes that the client has shown valid credentials. A full connection table then evicts other clients first.
     pub fn mark_authenticated(&mut self) {
         if !std::mem::replace(&mut self.link.is_authenticated, true) {
             self.pending.authenticated.push(self.conn);
@@ -309,7 +309,8 @@ impl<'a> Cx<'a> {
         self.pending.work_spent += bytes;
     }
 
-    /// Whether this call has charged a whole turn's work. The session should then wait as if it had no permit.
+    /// Whether the work charged through `spend` has used up the turn's budget. If so, the session should wait as it does when
+    /// `can_admit` returns false.
     pub fn has_spent_turn(&self) -> bool {
         self.pending.work_spent >= quorate_base::work::TURN_BUDGET
     }

@@ -46,7 +46,8 @@ impl CancelToken {
         self.0.strong_count() == 0
     }
 
-    /// Sets the function that ends the probe's current wait. It must not block.
+    /// Sets the function that interrupts the probe's current wait on cancellation. `interrupt` must not block. It runs at once if
+    /// the probe is already cancelled.
     pub fn on_cancel(&self, interrupt: impl FnOnce() + Send + 'static) {
         match self.0.upgrade() {
             Some(shared) => *shared.0.lock().expect("the lock is not poisoned") = Some(Box::new(interrupt)),
@@ -66,8 +67,8 @@ impl Drop for Interrupt {
 pub trait ProbeProtocol: Send {
     fn on_event(&mut self, event: Event<'_>) -> Step;
 
-    /// A long-running probe gets its own thread, and the timeout applies to each step separately. Such a probe must terminate by
-    /// itself.
+    /// Whether the probe is long-running. Such a probe gets its own thread, and the timeout applies to each step separately, so
+    /// the probe must terminate by itself.
     fn is_long_running(&self) -> bool {
         false
     }
@@ -126,7 +127,7 @@ pub struct TlsOptions {
 pub struct AddressPolicy {
     /// Allows every address, including the server's own loopback.
     pub allows_all: bool,
-    /// If not empty, allows only these networks.
+    /// If not empty, allows only these networks. `allows_all` overrides this list.
     pub nets: Arc<[Cidr]>,
 }
 

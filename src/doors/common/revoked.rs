@@ -1,8 +1,9 @@
-//! Read views that keep too many old pages in memory.
+//! Identifies the read views that the node has revoked because they keep too many old pages in memory.
 
 use std::sync::{Arc, Weak};
 
-/// A read view of any realm. The reference prevents the reuse of its address.
+/// A weak reference to a read view of any realm. Views are compared by address, and this reference keeps a new view from reusing
+/// the address.
 pub type WeakView = Weak<dyn Send + Sync>;
 
 /// A set of read views whose readers the edges must disconnect.

@@ -222,7 +222,7 @@ impl Watches {
             self.catch_up(session, cx, watch_id, handle);
             return true;
         }
-        // Use a history query, because that also makes this node start publishing changes.
+        // Read the current revision with a history query, because such a query also makes this node start publishing changes.
         let flags = if request.with_previous { ops::flag::PREV_KV } else { 0 };
         let (key, end) = (request.key.to_vec(), request.end.to_vec());
         let query =
@@ -334,7 +334,7 @@ impl Watches {
         }
     }
 
-    /// Handles the result of a read whose token has `TOKEN_BIT` set.
+    /// Handles the result of a read whose token has `TOKEN_BIT` set. `response` is `None` if no quorum confirmed the read.
     pub fn on_read_result<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -450,7 +450,7 @@ impl Watches {
                 self.sent_hits = 0;
             }
             self.group_offset = changes.len() - rest.len();
-            // Watches that are not live get no event, but finding them takes time as well.
+            // Charge the turn's budget for the skipped watches too. They get no event, but finding them takes time.
             if visited > FREE_VISITS && !sessions.has_budget(visited * work::RECORD_COST / 4) {
                 return false;
             }

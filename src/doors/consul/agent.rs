@@ -59,7 +59,7 @@ pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &
     })
 }
 
-/// With `is_wan`, the member's name includes its datacenter.
+/// Writes a server in the format of a Serf member. With `is_wan`, the member's name includes its datacenter.
 fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: &State, is_wan: bool) {
     let id = host::member_uuid(context.cluster_view.cluster, member.node);
     let (default_name, (address, port)) = (host::default_node_name(member.node), host::split_address(&member.address));

@@ -6,7 +6,7 @@
 //! | `format` | record types and field access |
 //! | `save` | writes the catalog as an archive, one part in each turn |
 //! | `read` | parses and verifies an archive as it arrives |
-//! | `acl_records` | encodes and decodes policies, roles and tokens |
+//! | `acl_records` | encodes and decodes policies, roles, tokens, auth methods and binding rules |
 //! | `import` | converts records into catalog operations |
 //! | `restore` | tracks an upload to `PUT /v1/snapshot` |
 

@@ -20,7 +20,8 @@ use crate::reply::Reply;
 use crate::request::Request;
 use crate::schema::{self, decode};
 
-/// Any client can make a server parse a method and its rules, so their sizes are limited.
+/// Limits on the size of an auth method or binding rule, and on the number of rules per method. Any client can make a server
+/// parse them by attempting a login.
 const BODY_MAX: usize = 32 << 10;
 const RULES_MAX: usize = 256;
 /// The maximum number of tokens that the deletion of a method removes with one command.

@@ -167,7 +167,7 @@ pub fn node_services(request: &Request, context: &Context<'_>, state: &State, re
     })
 }
 
-/// Size limits for one service. A query parses and matches hundreds of services in one turn.
+/// Size limits for one service. They bound the work of a turn, in which a query parses and matches hundreds of services.
 const TAGS_MAX: usize = 512;
 const SERVICE_MAX: usize = 64 << 10;
 
@@ -180,7 +180,7 @@ pub struct ServiceParts<'a> {
 }
 
 impl<'a> ServiceParts<'a> {
-    /// `name` is the JSON field that holds the service's name.
+    /// Parses a service and checks its size. `name` is the JSON field that holds the service's name.
     pub fn parse(object: &'a Map<String, Value>, name: &str) -> Result<ServiceParts<'a>, ApiError> {
         let name = schema::text(object, name).map_err(decode_error)?;
         let id = schema::text(object, "ID").map_err(decode_error)?;
@@ -287,7 +287,8 @@ pub struct CheckParts {
 impl CheckParts {
     pub fn parse(object: &Map<String, Value>, registrant: Registrant) -> Result<CheckParts, ApiError> {
         let definition = CheckDefinition::from_catalog_check(object);
-        // Only the agent's routes check the permission to run a script.
+        // Never treat a script check from the catalog API as local, because only the `/v1/agent/` routes check the permission to
+        // run a script.
         let is_local = registrant.is_local && definition.kind != "script";
         let definition = definition.registered_by(Registrant { is_local, ..registrant });
         let mut object = object.clone();

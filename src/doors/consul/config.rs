@@ -41,7 +41,7 @@ pub struct Config {
     pub single_host_node: bool,
     /// Whether script checks are allowed.
     pub enable_scripts: bool,
-    /// Without ACLs, callers on this host need no token to register checks of its loopback.
+    /// Whether callers on this host may register checks of its loopback addresses without a token while ACLs are off.
     pub loopback_checks: bool,
     /// The networks that remotely registered checks may probe. Empty adds no restriction.
     pub probe_networks: Arc<[Cidr]>,

@@ -17,9 +17,9 @@ pub struct ListCursor {
     pub filter: Option<Filter>,
     /// The bytes matched against the filter's patterns. They count towards the turn's budget.
     pub matched_bytes: usize,
-    /// See `RowWriter::tags`.
+    /// The tags collected so far for each service name. See `RowWriter::tags`.
     pub tags: BTreeMap<String, BTreeSet<String>>,
-    /// See `Reply::max_index`.
+    /// The largest index that `Reply::scan_max_index` has found so far.
     pub max_index: u64,
     pub has_visible: bool,
     pub is_measured: bool,

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Nanos = Nanos(2_000_000_000);
 /// The maximum number of calls of one door that run at once.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
-/// The memory for each byte of a response while it is parsed. The value for JSON is an estimate.
+/// The bytes of memory charged for each byte of a response while it is parsed. The factor for JSON is an estimate.
 const RESPONSE_COPIES: usize = 2;
 const JSON_COPIES: usize = 16;
 
@@ -123,8 +123,8 @@ impl CallHandle {
 }
 
 impl Datacenters {
-    /// `entries` has one `NAME=ADDRESS` for each server. Entries for the local datacenter are ignored, so that all datacenters
-    /// can share one list.
+    /// Parses the list of datacenters. `entries` has one `NAME=ADDRESS` for each server. Entries for the local datacenter are
+    /// ignored, so that all datacenters can share one list.
     pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, String> {
         let (local_name, mut remotes) =
             (parse_name(local_name.unwrap_or(DEFAULT_NAME))?, Vec::<RemoteDatacenter>::new());
@@ -167,7 +167,8 @@ impl Datacenters {
         let mut bytes =
             format!("{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", datacenter.name).into_bytes();
         put_header(&mut bytes, FORWARDED_HEADER, self.local_name.as_bytes());
-        // A token may come from a decoded parameter, so it could contain a line break.
+        // Skip values with control characters. A token may come from a decoded URL parameter, and a line break in it would inject
+        // a header.
         for (name, value) in headers.iter().filter(|(_, value)| !value.is_empty() && !value.contains(char::is_control))
         {
             put_header(&mut bytes, name, value.as_bytes());

@@ -38,7 +38,7 @@ pub struct CheckDefinition {
     pub timeout: Nanos,
     pub ttl: u64,
     pub deregister_after: u64,
-    /// The value for `Check::probe`.
+    /// The probe's settings as JSON fields, to be stored in `Check::probe`. Empty for TTL, Docker and OS service checks.
     pub probe: String,
 }
 

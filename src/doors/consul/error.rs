@@ -84,7 +84,7 @@ pub fn put_api_headers(acl_mode: AclMode, out: &mut Vec<u8>) {
     out.extend_from_slice(headers);
 }
 
-/// Consul reports most validation errors with status 500.
+/// Creates an error with status 500, which Consul also uses for most validation errors.
 pub fn server_error(message: impl Into<String>) -> ApiError {
     ApiError::new(500, message.into())
 }

@@ -21,7 +21,7 @@ const EVENT_MAX: usize = 512;
 /// The maximum work that one list request may spend on evaluating event filters.
 const WORK_MAX: usize = 32 * work::TURN_BUDGET;
 
-/// `time` is 0 in the response to `fire`, which does not know the event's index.
+/// Writes an event as JSON. `time` is the event's index, or 0 in the response to `fire`, which does not know the index.
 fn put_event(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &event.id.try_into().map(format_uuid).unwrap_or_default());
@@ -115,7 +115,7 @@ pub fn compile_next(state: &State) -> bool {
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.param("name").unwrap_or_default();
     let is_selected = |event: &Event<'_>| {
-        // A filter costs time even if it rejects the event.
+        // Charge for every event, because evaluating its filters takes time even if they reject the event.
         reply.work += work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
             && context.can_read(Resource::Event, event.name)

@@ -76,7 +76,8 @@ impl Context<'_> {
 
     /// Returns the caller's identity and privileges, for the checks that it registers.
     pub fn registrant(&self, request: &Request) -> Registrant {
-        // The address only says which host the caller means by `localhost`. A proxy gives remote callers the same address.
+        // A local address grants no privilege by itself, because a proxy on this host gives remote callers the same address. It
+        // only shows that the caller means this host by `localhost`.
         let is_local = request.via == Via::Direct && self.is_local_ip(request.client_ip());
         let is_open = self.config.acl_mode == AclMode::Off && self.config.loopback_checks;
         Registrant {

@@ -19,7 +19,8 @@ struct Template {
     text: &'static str,
 }
 
-/// The identities and templated policies of one token or role. Their rules are compiled in one turn.
+/// The maximum number of identities and templated policies of one token or role. The limit exists because their rules are
+/// compiled in one turn.
 const IDENTITIES_MAX: usize = 1000;
 
 const SERVICE: &str = "builtin/service";

@@ -69,13 +69,14 @@ fn missing_key_error() -> ApiError {
     ApiError::new(400, "Missing key name")
 }
 
-/// Sets the index of a prefix read: the last change under the prefix, including deletions. Returns whether any key is visible.
+/// Sets the index of a prefix read to the last change under the prefix, including deletions, and blocks if the query asks for a
+/// newer index. The returned flag is false if the caller should report that there are no keys.
 fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> (Progress, bool) {
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
         // A page uses the index of the whole store. Finding the prefix's index would cost as much as listing all its keys.
         let progress = reply.block_on(request, state.topic_index(Topic::Keys), &[Notification::Tree(prefix)]);
-        // With ACLs, status 404 would reveal which prefixes have hidden keys.
+        // With ACLs, always report that keys exist. Otherwise status 404 would reveal which prefixes have hidden keys.
         return (
             progress,
             context.caller.is_some() || request.has_param("after") || state.entries(prefix, b"").next().is_some(),

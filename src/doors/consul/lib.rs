@@ -27,7 +27,7 @@
 //! | | `queries`, `execute`, `prepared`, `query_permissions`, `query_templates` |
 //! | support for handlers | `permissions`, `host`, `lists`, `filter_fields`, `definitions` (of checks) |
 //! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor`, `log_tail` |
-//! | basic types | `config`, `datacenters`, `secrets`, `inbox`, `error`, `json`, `schema`, `records` |
+//! | basic types | `config`, `datacenters`, `pool`, `secrets`, `inbox`, `error`, `json`, `schema`, `records` |
 
 mod acl;
 mod agent;

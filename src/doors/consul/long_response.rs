@@ -13,7 +13,7 @@ use crate::reply::{Encoding, Reply};
 use crate::request::Request;
 use crate::routes::{self, Action};
 
-/// A slow reader is disconnected after this time, because its old state pins memory.
+/// A slow reader is disconnected after this time, because its response keeps an old state in memory.
 pub const SLOW_READER_TIMEOUT: Nanos = Nanos(300_000_000_000);
 
 pub struct LongResponse {

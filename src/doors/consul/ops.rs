@@ -33,7 +33,8 @@ pub struct Ops {
 }
 
 impl Ops {
-    /// `caller` is the caller's token. With `None` the realm checks no permissions.
+    /// Creates an empty list. `caller` identifies the ACL token that must authorize the operations. With `None` the realm checks
+    /// no permissions.
     pub fn new(new_id: Id, caller: Option<Caller>) -> Ops {
         let mut payload = vec![0];
         Caller::write(caller, &mut payload);

@@ -39,7 +39,7 @@ use crate::inbox::ProbeResult;
 use crate::ops::{Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, catalog_write};
 use crate::{host, tokens};
 
-/// The interval of catalog polls and heartbeats. A server counts as dead after it misses four.
+/// The interval of catalog polls and heartbeats. A server counts as dead after it misses four heartbeats.
 const POLL_INTERVAL: Nanos = Nanos(200_000_000);
 /// The interval at which all checks are compared with the catalog, even if none has changed.
 const FULL_SCAN_INTERVAL: Nanos = Nanos(60_000_000_000);
@@ -78,8 +78,8 @@ pub struct Maintainer {
     /// The number of probes started.
     probe_count: u64,
     probe_slots: ProbeSlots,
-    /// The number of probe result commands submitted. The next two fields count those completed so far, and before the last
-    /// catalog read.
+    /// The number of probe result commands submitted. `completed` counts those whose outcome has arrived. `completed_at_read` is
+    /// the value of `completed` when the last catalog read began.
     submitted: u64,
     completed: u64,
     completed_at_read: u64,
@@ -201,7 +201,8 @@ impl Maintainer {
         (self.local_name, self.is_on_loopback) = (context.local_name(), context.is_on_loopback());
         let mut ops = Ops::new(new_id, None);
         let has_rejoined = self.stop_deadline.is_none() && host::has_left(state, &self.local_name);
-        // The id or the metadata may have changed while the server was stopped.
+        // Compare the stored node with the configuration, because the configured id or metadata may have changed while the server
+        // was stopped.
         let is_as_configured = |node: Node<'_>| state.node(node.name).is_some_and(|old| old.same_content(&node));
         self.is_node_current = self.is_node_current || host::with_local_node(&context, is_as_configured);
         match state.server_timer(&self.local_name).filter(|_| !has_rejoined && self.is_node_current) {
@@ -257,7 +258,8 @@ impl Maintainer {
         let Some(node) = scan.state.node(node) else { return };
         let is_same = |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
         if let Some(tracker) = self.trackers.get_mut(key).filter(is_same) {
-            // Either the state lacks our last write, or a client has overwritten the status. Scan again to find out.
+            // If the stored status differs from ours, either the state lacks our last write or a client has overwritten the
+            // status. Scan again to find out which.
             if !tracker.reconcile(check, scan.applied_writes) {
                 self.last_scan = (0, Nanos(0));
             }

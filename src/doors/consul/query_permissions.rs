@@ -32,8 +32,8 @@ pub fn check_read(context: &Context<'_>, query: &Query<'_>, by_id: bool) -> Resu
     }
 }
 
-/// Rejects a change before any work is done for it. The realm checks again in log order, except for templates with an empty name,
-/// which are checked only here.
+/// Checks that the caller may change the query, before any work is done for the change. The realm checks again in log order,
+/// except for templates with an empty name, which are checked only here.
 pub fn check_write(context: &Context<'_>, query: &Query<'_>) -> Result<(), ApiError> {
     acl_name(query).map_or(Ok(()), |name| context.require(Resource::Query, Access::ToWrite, name))
 }

@@ -61,7 +61,7 @@ pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
     put_indexes(object, service.create, service.modify);
 }
 
-/// `service` is the check's service, or the default value for a node check.
+/// Writes a check as JSON. `service` is the check's service, or the default value for a node check.
 pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Service<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("Node", node);

@@ -154,7 +154,8 @@ impl Reply {
         self.body = error.text.into_owned().into_bytes();
     }
 
-    /// The response's index. It releases the blocking queries with a lower index, or all of them if it is `None`.
+    /// Returns the response's index. The response can answer the blocking queries that have a lower index. `None` means that
+    /// there is no ordered index, and the response can answer all of them.
     pub fn index(&self) -> Option<u64> {
         self.index.filter(|_| !self.is_unordered)
     }
@@ -166,7 +167,7 @@ impl Reply {
     /// Adds the header that reports rows hidden by ACLs. Anonymous callers do not get it.
     pub fn report_filtered(&mut self, request: &Request, context: &Context<'_>) {
         let is_reported = self.headers.iter().any(|(name, _)| *name == FILTERED_HEADER);
-        // A transaction reports this in its body.
+        // `/v1/txn` gets no header, because a transaction reports hidden rows in its body.
         if context.authorizer.has_filtered()
             && !request.token.is_empty()
             && !is_reported
@@ -231,7 +232,7 @@ impl Reply {
         if encoding.gzip.is_some() {
             out.extend_from_slice(b"Content-Encoding: gzip\r\n");
         }
-        // A raw value keeps its content type even if it is empty.
+        // Send the content type if there is a body, and also for an empty value that was read with `?raw`.
         if !self.body.is_empty() || !self.content_type.is_empty() && self.content_type != TEXT {
             let content_type = if self.content_type.is_empty() { JSON } else { self.content_type };
             http1::put_header(out, "Content-Type", content_type.as_bytes());

@@ -309,7 +309,8 @@ impl Request {
         Err(ApiError::new(400, format!("Conflicting flags: {}", pairs.join("&"))))
     }
 
-    /// The consistency level that the request needs. `age` is how stale this server's state may be.
+    /// Returns the consistency level that the request needs. `age` is the time since this server last heard from the leader,
+    /// which is compared with `?max_stale`.
     pub fn consistency_level(&self, age: Nanos) -> Result<Consistency, ApiError> {
         if self.query.is_empty() {
             return Ok(Consistency::Linearizable);

@@ -81,7 +81,7 @@ pub const CHECK: &[Field] = &[
 pub const POLICY: &[Field] =
     &[field("Description", Text), field("Rules", Text), field("Datacenters", OmitEmpty(&Any("null")))];
 
-/// A role's fields, except `ID`, `Name` and its links.
+/// A role's fields, except `ID`, `Name` and its links to policies.
 pub const ROLE: &[Field] = &[
     field("Description", Text),
     field("ServiceIdentities", OmitEmpty(&Any("null"))),
@@ -89,7 +89,7 @@ pub const ROLE: &[Field] = &[
     field("TemplatedPolicies", OmitEmpty(&Any("null"))),
 ];
 
-/// A token's fields, except its ids, times and links.
+/// A token's fields, except its ids, its times and its links to policies and roles.
 pub const TOKEN: &[Field] = &[
     field("Description", Text),
     field("ServiceIdentities", OmitEmpty(&Any("null"))),

@@ -102,7 +102,8 @@ impl quorate_door::Server for Server {
             return Err(config_error("consul-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
         let address = args.consul.and_then(Listen::address);
-        // If any listener is reachable from other hosts, its limit applies to loopback too.
+        // Both listeners share one default connection limit. If either is reachable from other hosts, its default applies to a
+        // loopback listener too.
         let widest_address =
             address.into_iter().chain(args.consul_tls).max_by_key(|address| !address.ip().is_loopback());
         let config = Config {

@@ -123,7 +123,7 @@ impl Session {
             Pending::Restoring(restore) | Pending::Staged(restore) => {
                 (restore.request.memory_bytes() + restore.reader.memory_bytes(), 0)
             }
-            // The call to the other datacenter has a copy of the request.
+            // Count the request twice, because the call to the other datacenter holds a copy of it.
             Pending::Forwarded(forwarded) => (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes()),
         };
         let parked = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));

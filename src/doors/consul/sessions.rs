@@ -24,7 +24,7 @@ use crate::schema::{self, decode};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;
-/// The size limit of a session. Every member copies its record for each renewal.
+/// The size limit of a session's record. It is small because every member copies the record for each renewal.
 const RECORD_MAX: usize = 16 << 10;
 
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {

@@ -42,7 +42,7 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     let policies = resolve_links(state, AclKind::Policy, &object, "Policies")?;
     let roles = resolve_links(state, AclKind::Role, &object, "Roles")?;
     let rules = identity_rules(fields, "token", context.datacenter()).map_err(server_error)?;
-    // Only a login sets `AuthMethod`.
+    // Ignore the client's `AuthMethod` and keep the stored value, because only a login may set it.
     let mut body_fields = fields.clone();
     let method = old.and_then(|old| super::records::parse_fields(old.body).remove("AuthMethod"));
     body_fields.insert("AuthMethod".into(), method.unwrap_or_default());

@@ -106,7 +106,8 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
     Ok(ParsedTxn { is_read_only, failures })
 }
 
-/// The outer error rejects the whole request. The inner error is reported for the one invalid operation.
+/// The result of parsing one operation. The outer error rejects the whole request. The inner error is reported for this operation
+/// only.
 type ParsedOp = Result<Result<(), String>, ApiError>;
 
 fn decode_error(error: String) -> ApiError {
@@ -261,7 +262,8 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
             return Progress::Continue;
         }
         if let Op::Key(Verb::GetTree, prefix, _) = op {
-            // If all keys are hidden, the first one is enough to report that.
+            // If the caller may read no key under the prefix, visit only the first key. That is enough to record that ACLs
+            // filtered the results.
             let limit = if context.authorizer.can_read_any_under(prefix) { usize::MAX } else { 1 };
             for (key, entry) in state.entries(prefix, &std::mem::take(next_key)).take(limit) {
                 if visits == SCANS_PER_TURN || body.len() >= len_max {

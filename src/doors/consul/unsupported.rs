@@ -1,5 +1,5 @@
-//! Endpoints of unsupported features: the service mesh, peering and other datacenters. They respond as if the feature were
-//! disabled, so that clients carry on without it.
+//! Endpoints of unsupported features: the service mesh, its configuration entries, and peering. They respond as if the feature
+//! were disabled, so that clients carry on without it.
 
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::tables::key;

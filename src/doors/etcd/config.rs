@@ -73,7 +73,7 @@ pub struct Config {
     pub node_metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
-    /// The memory for relayed requests.
+    /// The memory limit for requests that this node forwards to the source cluster during a move.
     pub forward_budget: quorate_door::Budget,
 }
 

@@ -179,7 +179,8 @@ impl Door for Etcd {
         self.watches.resync_all(sessions);
     }
 
-    fn on_expired(&mut self, _realm: RealmId, _id: u64, _sessions: &mut impl SessionAccess<Session>) {} // Renewal replies report expired leases.
+    // Nothing to do: a client learns of the expiry when it renews the lease.
+    fn on_expired(&mut self, _realm: RealmId, _id: u64, _sessions: &mut impl SessionAccess<Session>) {}
 
     fn serves(&self, realm: RealmId) -> bool {
         matches!(realm, RealmId::Kv | RealmId::V2)

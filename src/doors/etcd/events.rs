@@ -28,7 +28,8 @@ const NO_LEADER_TIMEOUT: Nanos = Nanos(3_000_000_000);
 impl Session {
     pub fn on_bytes(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         if self.conn.is_none() {
-            // A new cluster reaches the level quickly. A rolling upgrade takes longer, so the wait is bounded.
+            // Wait until the cluster has reached this door's feature level. A new cluster gets there quickly. A rolling upgrade
+            // can take long, so the wait has a time limit.
             if cx.cluster_view().level < LEVEL && cx.now.since(self.connected_at) < LEVEL_TIMEOUT {
                 cx.set_alarm(cx.now.plus(LEVEL_POLL));
                 return Consumed { bytes: 0, stop: StopReason::SessionBusy };
@@ -171,7 +172,7 @@ impl Session {
             self.expire_calls(door, cx);
         }
         self.on_tick(door, cx);
-        self.unpark(door, cx); // Parked calls go first, because a scan may use up the turn.
+        self.unpark(door, cx); // Resume the waiting calls first, because a scan may use up the turn.
         self.step_next_scan(cx);
         self.flush(door, cx);
         self.set_alarm(cx);

@@ -24,7 +24,7 @@ use crate::state::edge::Etcd;
 use crate::state::http::{HttpStream, Route, V2Request};
 use crate::state::session::Session;
 
-/// The maximum number of JSON values in a body, which is converted in one turn.
+/// The maximum number of JSON values in a body. The limit bounds the conversion to protobuf, which must finish in one turn.
 const JSON_VALUES_MAX: usize = 10_000;
 
 fn not_found() -> Route {

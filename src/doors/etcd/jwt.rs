@@ -116,7 +116,7 @@ fn parse_seconds(text: &str) -> Option<u64> {
 }
 
 impl Jwt {
-    /// `public` and `private` are the contents of the key files.
+    /// Loads the keys and checks that they match. `public` and `private` are the contents of the key files.
     pub fn new(
         options: &JwtOptions,
         public: Option<&[u8]>,

@@ -22,13 +22,13 @@ use crate::state::users::USER_CACHE_TTL;
 
 /// The maximum size of a received message. As in etcd, this is the request limit plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
-/// The size limit for decompressing a request on arrival. A larger request must pass authentication, and stays compressed until
-/// the edge has time and memory for it.
+/// The maximum decompressed size of a request that is decompressed on arrival. A larger request must pass authentication, and
+/// stays compressed until the edge has time and memory for it.
 const INLINE_DECOMPRESS_MAX: usize = 16 << 10;
-/// The maximum compression ratio of a request that is decompressed on arrival. A unary call above either limit is deferred. A
-/// bidirectional stream cannot wait, so it fails.
+/// The maximum compression ratio of a request that is decompressed on arrival. A unary call that exceeds this ratio or
+/// `INLINE_DECOMPRESS_MAX` is deferred. A bidirectional stream cannot wait, so it fails.
 const DECOMPRESS_RATIO_MAX: usize = 32;
-/// The work of setting up a decompressor.
+/// The cost of setting up a decompressor, which is charged to the turn's work budget.
 const UNPACK_WORK: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
@@ -263,7 +263,7 @@ impl Session {
                 if door.config.jwt.is_some() && jwt::unverified_claims(&token).is_some_and(is_stale) {
                     return self.reject(cx, stream, &AUTH_OLD_REVISION);
                 }
-                // For a simple token, `revision` holds the token's age.
+                // For a simple (non-JWT) token, the reply holds the token's age in place of `revision`.
                 let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none() && user != 0);
                 if idle_tokens.is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now)) {
                     return self.reject(cx, stream, &Status::BadToken.into());

@@ -124,7 +124,7 @@ impl PasswordWorker {
             return false;
         }
         let index = match **job {
-            Job::RenderMetrics(_) if rank == 0 => 0, // Rendering is fast, so it skips the queue.
+            Job::RenderMetrics(_) if rank == 0 => 0, // Rendering is fast, so it goes first.
             _ => queue.partition_point(|task| task.rank <= rank),
         };
         queue.insert(index, Task { caller, rank, job: Arc::downgrade(job) });

@@ -35,7 +35,8 @@ pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
 /// Token bit: the write or read belongs to the v2 API.
 pub(crate) const TOKEN_V2_API: u64 = 1 << 36;
 
-/// Token bit: the read is a precheck. Together with `TOKEN_RESOLVE`, it is that of a simple token, which is then looked up in the log.
+/// Token bit: the read is a precheck, which tests a write before it enters the log. With `TOKEN_RESOLVE`, that write is the
+/// lookup of a simple (non-JWT) auth token.
 pub(crate) const PRECHECK: u64 = 1 << 38;
 
 /// Returns the header for a key-value write on behalf of `user`.

@@ -15,7 +15,7 @@ use crate::state::session::Session;
 
 pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const JSON: &str = "application/json";
-/// The work of writing one byte of JSON.
+/// The cost of writing one byte of JSON, which is charged to the turn's work budget.
 pub const JSON_BYTE_COST: usize = 8;
 
 impl Session {
@@ -152,7 +152,7 @@ impl Session {
 
     pub(crate) fn reject_json(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
         let conn = self.conn();
-        // A partly sent object has no place for an error.
+        // An error cannot follow a partly sent JSON object, so reset the stream or close the connection.
         if conn.server.call_mut(stream).is_some_and(|call| call.headers_sent) {
             conn.http_streams.remove(&stream);
             if conn.http1.is_none() {

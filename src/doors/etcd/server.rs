@@ -76,7 +76,8 @@ keys! {
 }
 
 impl Args {
-    /// Returns `None` to keep the cluster's current settings. A quota disables automatic compaction by default.
+    /// Returns the quota and retention that the flags set. Returns `None` if neither flag is given, which keeps the cluster's
+    /// current settings. A quota disables automatic compaction by default.
     fn storage_policy(&self) -> Option<StoragePolicy> {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };

@@ -61,7 +61,8 @@ pub struct Native {
 }
 
 impl Native {
-    /// All edges of the node share `addresses`. `per_address_max` limits the connections per address, unless it is 0.
+    /// Creates the door for one edge. All edges of the node share `addresses`. `per_address_max` limits the connections per
+    /// address, unless it is 0.
     pub fn new(addresses: Arc<ConnectionCounts>, per_address_max: u32) -> Native {
         Native { addresses, per_address_max, ..Native::default() }
     }

@@ -1,5 +1,6 @@
-//! This protocol has no users, so it cannot write while etcd's authentication is on. A node that has applied that setting checks
-//! each write before it logs it. The frame stays in the connection's input meanwhile, which keeps the writes in order.
+//! Checks writes before they are logged. The native protocol has no users, so its clients cannot write while etcd's
+//! authentication is on. A node that has applied that setting therefore checks each write first. The frame stays in the
+//! connection's input during the check, which keeps the writes in order.
 
 use quorate_door::{Cx, WriteHeader};
 use quorate_realms::core;
@@ -12,7 +13,7 @@ use crate::exactly_once::core_write;
 use crate::session::{Session, send_error};
 use crate::wire::{self, ErrorCode, Header, RequestKind, ResponseKind};
 
-/// The token of a precheck. A watch with the highest request number would have the same, and is rejected.
+/// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
 pub const TOKEN: u64 = u64::MAX;
 
 /// The precheck of the next frame.
@@ -20,7 +21,7 @@ pub const TOKEN: u64 = u64::MAX;
 pub enum PrecheckState {
     #[default]
     None,
-    /// `may_be_retry` means that an earlier connection may have sent the same write.
+    /// The check is in progress. `may_be_retry` means that an earlier connection may have sent the same write.
     Pending {
         request: u64,
         may_be_retry: bool,
@@ -60,7 +61,8 @@ impl Session {
             Some(PrecheckResult::Reply(reply)) if !is_denial(reply) => {
                 wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply);
             }
-            // The earlier copy may still reach the log, after authentication has been turned off again.
+            // Do not report a definite failure for a retry. The copy from an earlier connection may still reach the log after
+            // authentication has been turned off again.
             _ if may_be_retry => send_error(cx, request, &ErrorCode::UnknownOutcome.into()),
             Some(_) => send_error(cx, request, &Status::UserEmpty.into()),
             None => send_error(cx, request, &ErrorCode::Unconfirmed.into()),

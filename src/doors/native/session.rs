@@ -24,7 +24,7 @@ pub struct Session {
     pub(super) remote_ip: IpAddr,
     has_hello: bool,
     pub(super) precheck: PrecheckState,
-    /// Another connection has opened the exactly-once session.
+    /// Whether this connection resumed an exactly-once session that an earlier connection opened.
     pub(super) is_resumed: bool,
     /// The exactly-once session that writes belong to; 0 for none.
     pub(super) session_id: u64,
@@ -297,7 +297,7 @@ impl Session {
             if revision < self.min_revision {
                 return send_error(cx, request, &ErrorCode::ServerBehind.into());
             }
-            self.min_revision = 0; // A node's revision never decreases.
+            self.min_revision = 0; // A node's revision never decreases, so later reads need no check.
         }
         wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, bytes);
         door.watches.resume(self, cx);

@@ -233,7 +233,7 @@ fn sessions_are_created_renewed_and_destroyed() {
     let (status, renewed, _) = call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
     assert!(status == 200 && renewed.contains(&id) && renewed.contains(r#""TTL":"15s""#), "{renewed}");
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/session/destroy/{id}"), "").1, "true");
-    world.now.0 += SECOND; // Renewals are batched after a short delay.
+    world.now.0 += SECOND; // Skip the minimum interval between two batches of renewals.
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "").0, 404);
     assert!(!call(&mut world, conn, "GET /v1/kv/l", "").1.contains("Session"));
 }

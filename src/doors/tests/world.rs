@@ -77,7 +77,7 @@ pub struct World {
     pub client_address: SocketAddr,
     /// The number of `Reads` messages that needed a quorum check.
     pub quorum_reads: usize,
-    /// All read views of the keys that the edge has received.
+    /// Weak references to all read views of the kv realm that were sent to the edge.
     pub views: Vec<quorate_doors::WeakView>,
     /// Bytes sent, by connection.
     output: BTreeMap<ConnId, Vec<u8>>,
@@ -162,7 +162,7 @@ impl World {
         self.connect_as(slot, listener, None)
     }
 
-    /// `subject` is the subject of the client's certificate.
+    /// Opens a connection to `listener`. If `subject` is given, the client presents a certificate with that subject.
     pub fn connect_as(&mut self, slot: u32, listener: Listener, subject: Option<&str>) -> ConnId {
         self.generation += 1;
         let conn = ConnId { slot, generation: self.generation };
@@ -202,7 +202,8 @@ impl World {
         self.net.pending_sends.remove(&conn);
     }
 
-    /// Runs one turn of the edge and completes its sends.
+    /// Runs one turn of the edge and completes its sends, except to stalled connections. Returns true if the edge may have more
+    /// work.
     pub fn turn(&mut self) -> bool {
         let turn = self.edge.turn(self.now, &mut self.net);
         let is_writable = |conn: &ConnId| !self.net.stalled.contains(conn);

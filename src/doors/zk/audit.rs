@@ -9,7 +9,8 @@ use super::Zk;
 use super::session::Session;
 
 impl Zk {
-    /// Logs a denial. `kind` is the operation or login method, and `target` is its target.
+    /// Logs a denial. `kind` is the operation or login method. `target` is what the client asked for, such as a path or a user
+    /// name.
     pub(super) fn log_denial(
         &mut self,
         session: &Session,

@@ -11,7 +11,7 @@ use quorate_realms::tree::ops::op;
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Only the owning edge adds to the counter, so no atomic read-modify-write is needed.
+    /// Adds `delta`. Only the owning edge may call this, because the update is not an atomic read-modify-write.
     pub fn add(&self, delta: u64) {
         self.0.store(self.get().wrapping_add(delta), Ordering::Relaxed);
     }
@@ -37,7 +37,7 @@ pub struct ConnStats {
     pub timeout_ms: Counter,
     pub received: Counter,
     pub sent: Counter,
-    /// The `last_` fields describe the last completed request. Its response time is monotonic.
+    /// The `last_` fields describe the last completed request. `last_response_ms` is a time on the monotonic clock.
     last_opcode: Counter,
     last_xid: Counter,
     last_zxid: Counter,
@@ -91,7 +91,7 @@ impl ConnStats {
     pub fn record_response(&self, request: CompletedRequest) {
         self.sent.add(1);
         self.last_opcode.set(request.opcode as i64 as u64);
-        // Pings and events do not count as the client's last request.
+        // Pings and other special requests have negative xids, which do not count as the client's last xid.
         if request.xid >= 0 {
             self.last_xid.set(request.xid as u64);
         }

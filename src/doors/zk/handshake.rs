@@ -152,7 +152,8 @@ impl Session {
         self.stats().set_session(self.id, self.timeout_ms);
         self.stats().sent.add(1);
         if self.last_zxid > zxid as i64 {
-            // The client has seen a zxid that this cluster has not reached. It belongs to another cluster, or the state is older.
+            // The client has seen a zxid that this cluster has not reached. Either the client belongs to another cluster, or this
+            // cluster's state is older than the one that the client saw.
             return cx.close("the client is ahead of this cluster");
         }
         let password = door.passwords.derive(self.id, self.has_secret);

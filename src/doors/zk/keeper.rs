@@ -65,8 +65,9 @@ fn take_result(part: &MultiOp<'_>, results: &mut Reader<'_>) -> jute::Result<i32
 }
 
 impl Zk {
-    /// Sets the watches that a read requests. `target` is the path, or the whole record of a `multiRead`. A long read has no
-    /// `reply` yet, so all its watches are set.
+    /// Sets the watches that a read requests. `target` is the path, or the whole record of a `multiRead`. The error codes in
+    /// `reply` decide which watches are set. `reply` is `None` for a read that takes several turns and has no result yet, so all
+    /// its watches are set.
     pub(super) fn set_read_watches(&mut self, conn: ConnId, opcode: i32, target: &[u8], reply: Option<&[u8]>) {
         let sets_watch = |opcode, err| err == code::OK || opcode == op::EXISTS && err == code::NO_NODE;
         let mut results = reply.map(|reply| Reader::new(reply.get(8..).unwrap_or_default()));

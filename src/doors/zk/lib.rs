@@ -103,7 +103,8 @@ pub struct Config {
     pub conf_entries: Vec<(String, String)>,
     /// The client address that this node publishes in `/zookeeper/config`.
     pub advertised_address: Option<String>,
-    /// The realm settings that this node writes to the log at startup. The last write applies to all replicas.
+    /// The realm settings that this node writes to the log at startup, if any. When several nodes write settings, the last write
+    /// wins on all replicas.
     pub settings: Option<Settings>,
 }
 
@@ -136,7 +137,8 @@ pub struct Zk {
     /// `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
-    /// Each session's current connection on this edge, and whether its password is derived from the secret.
+    /// Maps each session id to its current connection on this edge. The flag is true if the session's password is derived from
+    /// the cluster's secret. See `passwords`.
     conns: ById<(ConnId, bool)>,
     passwords: passwords::Passwords,
     /// Each connection's session id, or 0 until its handshake is complete.
@@ -162,7 +164,8 @@ pub struct Zk {
     /// When the door last received bytes.
     now: Nanos,
     audit: Audit,
-    /// This edge has seen a denied write. The built-in read-only ACL can cause one, although `Tree::has_acls` is false.
+    /// Whether this edge has seen a denied write. `Tree::has_acls` alone does not predict denials, because the built-in read-only
+    /// ACL can deny a write while it is false.
     has_denied_write: bool,
 }
 
@@ -281,7 +284,7 @@ impl Zk {
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
-        // Checking an ACL costs more per byte than copying.
+        // Charge the turn's budget for each recipient's ACL check. Checking a byte of an ACL counts as copying 8 bytes.
         let work = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
         while let Some(&conn) = self.recipients.last() {
             if !sessions.has_budget(work) {
@@ -313,7 +316,8 @@ impl Door for Zk {
         ListenerSpec { name: "zk-tls", tls: TlsMode::EncryptOnly, http2: false, dev_port: None, datagrams: false },
     ];
 
-    /// The subject of a client certificate becomes an `x509` id without a login.
+    /// Creates the session and enforces the connection limit per address. The subject of a client certificate becomes an `x509`
+    /// id without a login.
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, identity: Option<&Identity>) -> Session {
         let max = self.config.per_address_max;
         if self.stats.addresses.increment(remote_addr.ip()) > max && max > 0 {
@@ -437,7 +441,7 @@ impl Door for Zk {
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
         if std::mem::replace(&mut self.has_announced, true) {
-            return; // The pipeline retries accepted writes until they are applied.
+            return; // Once is enough, because the pipeline retries accepted writes until they are applied.
         }
         let write = |kind| WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session: 0, request: 0 };
         if let Some(address) = &self.config.advertised_address {

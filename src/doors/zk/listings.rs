@@ -21,7 +21,8 @@ pub struct Slot<T> {
 }
 
 impl<T> Slot<T> {
-    /// Builds the list if there is a new request. Otherwise the check costs two atomic loads.
+    /// Builds and stores the list, unless this slot has already served `request_id`. In that case the check costs the caller only
+    /// two atomic loads.
     pub fn fill(&self, request_id: u64, build: impl FnOnce() -> T) {
         if self.completed_request.load(Ordering::Relaxed) != request_id {
             *self.list.lock().expect("the lock is not poisoned") = Some(build());

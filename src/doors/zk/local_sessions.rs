@@ -94,7 +94,8 @@ impl LocalSessions {
         id
     }
 
-    /// Attaches a new connection. Returns false if the session is unknown or expired, or has the other kind of password.
+    /// Attaches a new connection. Returns false if the session is unknown or expired, or was opened with a different
+    /// `has_secret`. That flag tells whether the password is derived from the cluster's secret.
     pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
         let mut table = self.table();
         let session = table.sessions.get_mut(&id).filter(|session| session.connections > 0 || now < session.expires_at);

@@ -13,8 +13,8 @@ use super::listings::{Dump, SessionPaths};
 use super::stats::{Mode, ServerStats};
 use super::words::{VERSION, monitor_values, round_mean};
 
-/// Every command with its aliases and its required permission. Pages with znode paths or session ids need `ReadAll`, because
-/// paths are data and an id is enough to take over a session.
+/// Every command with its aliases and its required permission. Pages with znode paths or session ids need `ReadAll`. Paths are
+/// client data, and an id is enough to take over a session whose password is derived as in ZooKeeper.
 pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
     ("configuration", &["conf", "config"], Permission::View),
     ("connection_stat_reset", &["crst"], Permission::Operate),
@@ -119,7 +119,7 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
         }),
         "monitor" => Value::Object(metrics(stats, now_ms)),
         "observers" => json!({ "synced_observers": 0, "observers": [] }),
-        // No observer statistics are kept, so there is nothing to reset.
+        // Both pages are empty. The server keeps no observer statistics, so there is nothing to reset.
         "ruok" | "observer_connection_stat_reset" => json!({}),
         "server_stats" => stats_page(stats, now_ms),
         "stat_reset" => {
@@ -172,7 +172,7 @@ fn dump(stats: &ServerStats) -> Option<Value> {
 /// The values for the `monitor` page and the metrics.
 pub fn metrics(stats: &ServerStats, now_ms: u64) -> Map<String, Value> {
     let tree = &stats.tree;
-    // ZooKeeper counts the root twice.
+    // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
     let tree = [tree.nodes.get() + 1, tree.ephemerals.get(), tree.bytes.get(), tree.sessions.get()];
     monitor_values(stats, tree, now_ms).into_iter().map(|(key, value)| (key.into(), value)).collect()
 }

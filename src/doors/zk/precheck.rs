@@ -1,8 +1,9 @@
 //! Keeps writes without permission out of the log.
 //!
-//! While ACLs are in use, a connection's writes are checked by linearizable reads until one is permitted. Its client could then fill
-//! the log anyway, so further writes are logged at once, until one is denied. A precheck waits for all earlier requests, which may
-//! grant the permission. The door reads no later request meanwhile, so the write is the last item of the queue.
+//! While ACLs are in use, the door checks each write of a connection with a linearizable read, called a precheck. Once a write is
+//! permitted, the client could fill the log anyway, so the door skips the prechecks until a write is denied. A precheck waits for
+//! all earlier requests, because they may grant the permission. The door reads no later request meanwhile, so the write is the
+//! last item of the queue.
 
 use quorate_base::Nanos;
 use quorate_door::{Consistency, Cx};
@@ -83,7 +84,7 @@ impl Session {
         annotated_reply: &'a [u8],
     ) -> &'a [u8] {
         let reply = door.audit_reply(self, now, code, annotated_reply);
-        // Only a denial has an audit note.
+        // The reply is shorter only after a denial, because `audit_reply` then removes the denied path that the realm appended.
         if reply.len() < annotated_reply.len() {
             door.has_denied_write = true;
             if self.precheck == PrecheckState::Passed {

@@ -202,7 +202,7 @@ impl quorate_door::Server for Server {
         self.stats.observe(state);
     }
 
-    /// Uses the names of ZooKeeper's metrics provider.
+    /// Writes the numeric values of the `monitor` page under the names that ZooKeeper's metrics provider uses.
     fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
         for (name, value) in pages::metrics(&self.stats, now.0 / 1_000_000) {
             if value.is_number() {
@@ -212,7 +212,7 @@ impl quorate_door::Server for Server {
     }
 
     fn page_permission(&self, name: &str) -> (&'static str, Permission) {
-        // `render_page` reports an unknown command.
+        // An unknown command needs only `View`, because its page contains only an error message.
         pages::find_command(name).unwrap_or(("commands", Permission::View))
     }
 

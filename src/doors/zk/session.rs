@@ -65,7 +65,7 @@ pub struct Session {
     pub(super) last_received_at: Nanos,
     pub(super) precheck: PrecheckState,
     pub(super) queue: VecDeque<QueuedRequest>,
-    /// Long reads in progress. They precede all items in `queue`.
+    /// Reads in progress that take several turns. Their responses precede those of all items in `queue`.
     pub(super) long_reads: LongReads,
     /// The number of items at the front of `queue` that have been issued or need not be. This is also the index of the next item
     /// to issue.
@@ -143,10 +143,11 @@ impl Session {
     /// Handles the end of the session, or its move to another connection.
     pub fn on_session_lost(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         match self.phase {
-            // `on_connected` closes the connection.
+            // `on_connected` sees this flag when the handshake's reply arrives, and closes the connection.
             Phase::Opening => self.is_lost = true,
-            // The client closed the session itself and still needs the response, which may wait behind a long read. Earlier
-            // requests must not get a response, because the session's ephemeral znodes are already deleted.
+            // Keep the connection open if the client closed the session itself, because it still needs the response, which may
+            // wait behind a long read. If earlier requests are still queued, close it instead. They must not get a response,
+            // because the session's ephemeral znodes are already deleted.
             Phase::Closing if self.queue.front().is_none_or(|first| first.opcode == op::CLOSE_SESSION) => {}
             _ => cx.close(reason),
         }
@@ -322,7 +323,8 @@ impl Session {
         self.in_flight == 0 || self.in_flight_class.can_overlap(self.class_of(opcode))
     }
 
-    /// If `reconfig` is disabled, it counts as a write, which the realm rejects.
+    /// Returns the class of a request on this connection. If `reconfig` is disabled, it counts as an ordinary write, which the
+    /// realm rejects.
     pub(super) fn class_of(&self, opcode: i32) -> RequestClass {
         if opcode == op::RECONFIG && self.is_reconfig_enabled { RequestClass::Reconfig } else { class_of(opcode) }
     }

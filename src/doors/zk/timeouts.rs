@@ -32,7 +32,7 @@ impl Session {
             door.leaderless_since = None;
             return false;
         }
-        // A client with a short session timeout needs most of that time to reach another server.
+        // Wait at most a sixth of the session timeout, because the client needs most of that time to reach another server.
         let timeout = NO_LEADER_TIMEOUT.min(Nanos::from_millis(self.timeout_ms.max(0) as u64 / 6));
         let deadline = door.leaderless_since.get_or_insert(cx.now).plus(timeout);
         if self.phase == Phase::Open && cx.now < deadline {

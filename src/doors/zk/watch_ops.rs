@@ -30,7 +30,7 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
         let mut paths = strings(vector).peekable();
         while paths.peek().is_some() {
             let mut chunk = since_zxid.to_vec();
-            // The other vectors are empty.
+            // A chunk holds paths of only one vector. Write a length of 0 for each vector before it.
             chunk.resize(8 + 4 * index, 0);
             let count_offset = chunk.len();
             chunk.put_i32(0);
@@ -92,7 +92,8 @@ impl Session {
         (if found { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// Restores a reconnected client's watches. Those that missed a change fire at once, and the others are registered.
+    /// Restores a reconnected client's watches. `missed` holds the event that each watch has missed, if any. A watch that missed
+    /// an event fires at once, and the others are registered.
     pub(super) fn restore_watches(
         &mut self,
         door: &mut Zk,

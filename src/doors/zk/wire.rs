@@ -5,7 +5,8 @@ use quorate_realms::tree::jute::{self, Reader, Write};
 /// The default limit on a frame's body in bytes, the same as ZooKeeper's.
 pub const DEFAULT_FRAME_MAX: u32 = 0xf_ffff;
 
-/// The highest configurable limit. A request of this size, with the server's prefix, still fits into a batch.
+/// The highest configurable limit on a frame's body. A request of this size still fits into a batch after the server has added
+/// its envelope and the client's ids.
 pub const FRAME_LIMIT: u32 = (2 << 20) - (16 << 10);
 
 /// Reserved request ids.
@@ -64,7 +65,8 @@ pub struct ConnectRequest<'a> {
     pub timeout_ms: i32,
     pub session: u64,
     pub password: Option<&'a [u8]>,
-    /// `None` for an old client, which does not expect this flag in the response either.
+    /// Whether the client accepts a read-only server. `None` for an old client, which neither sends this flag nor expects it in
+    /// the response.
     pub read_only: Option<bool>,
 }
 

@@ -116,7 +116,7 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
     let read_stat = |index: usize| {
         body.get(index * 8..index * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
-    // ZooKeeper counts the root twice.
+    // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
     let (nodes, ephemerals, bytes, sessions) = (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
     let mut text = String::new();
     match word {

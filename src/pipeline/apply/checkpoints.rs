@@ -9,7 +9,7 @@ use crate::checkpoints::{CheckpointConfig, Checkpointer};
 use crate::message::ApplyOut;
 
 impl Apply {
-    /// Call this before the first turn.
+    /// Configures checkpoints. Call this before the first turn.
     pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
         self.checkpointer = Checkpointer::new(&config);
         self.checkpoint_config = config;
@@ -24,7 +24,8 @@ impl Apply {
         self.applied < self.replay.last_index && !self.can_serve_local_reads()
     }
 
-    /// Replay takes priority over checkpoints unless memory is low, because clients wait for startup but not for a checkpoint.
+    /// Whether checkpoint work must wait for the log replay at startup. Replay takes priority unless memory is low, because
+    /// clients wait for startup but not for a checkpoint.
     fn defers_checkpoints(&self) -> bool {
         self.is_replaying() && !self.checkpointer.has_memory_pressure() && !self.needs_index()
     }

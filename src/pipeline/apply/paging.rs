@@ -120,7 +120,8 @@ impl Apply {
         }
         let loads_before = self.machine.read_cache_len();
         let result = apply(self);
-        // If `sent_early` is set, reads that waited for this command ran too, and may have caused the blocking loads.
+        // Count commands that read a leaf which `request_leaves` did not predict. Skip this if `sent_early` is set: reads that
+        // waited for the command then ran too, and may have loaded the leaf.
         if is_exact && !self.sent_early && self.machine.read_cache_len() > loads_before {
             self.checkpoint_config.volume.checkpoints.unforeseen_commands.add(1);
         }

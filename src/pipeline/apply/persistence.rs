@@ -80,7 +80,7 @@ impl Apply {
         copied.saturating_sub(std::mem::replace(&mut self.charged_copies, copied)) as usize
     }
 
-    /// `last_index` is the end of this node's log at startup. A node that replays more than `threshold` bytes takes a local
+    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than `threshold` bytes takes a local
     /// snapshot. Otherwise a node that crashes repeatedly would replay the same log until the next cluster-wide snapshot.
     pub fn set_replay_target(&mut self, last_index: Index, threshold: u64) {
         self.replay = Replay { last_index, bytes: 0, threshold };
@@ -178,7 +178,8 @@ impl Apply {
         }
     }
 
-    /// Starts loading a snapshot or checkpoint. If the current state is newer, it is kept, because only a log slot was lost.
+    /// Starts loading the checkpoint `root`, or a snapshot if `root` is `None`. The current state is kept if it already includes
+    /// `base`: in that case the node has lost only a log slot.
     fn load(&mut self, base: Base, length: u64, root: Option<Arc<Root>>, is_local: bool) {
         let Some(root) = root else {
             let mut loader = Box::new(SnapshotLoader::new(base, length));

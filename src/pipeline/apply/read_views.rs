@@ -13,7 +13,8 @@ use super::Apply;
 use crate::message::EdgeOut;
 
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
-/// A read view is revoked if the node exceeds its heap by this fraction, and the read view may keep as much alive.
+/// Divides the memory budget to give a threshold. A read view is revoked if the node exceeds its budget by more than the
+/// threshold, and the view may keep more than the threshold alive in old pages.
 const MEMORY_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
@@ -73,7 +74,7 @@ impl Apply {
         let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
         if !old_views.is_empty() {
             let revoked = Arc::new(RevokedViews::new(old_views));
-            // If an edge's channel is nearly full, the edge receives them at the next check.
+            // Skip edges whose channel is nearly full. The next check sends them the revoked views.
             for (edge, _) in self.channels.edges.iter_mut().filter(|(edge, _)| edge.free_slots() > 4) {
                 edge.send(EdgeOut::Revoked(revoked.clone()));
             }

@@ -141,7 +141,8 @@ impl Apply {
         true
     }
 
-    /// Forces a recount, so that the reads that arrived while batches were applied are served next.
+    /// Clears the counts of pending read messages. `serve_local_reads` then counts again, and includes the reads that arrived
+    /// while batches were applied.
     pub(super) fn end_reads(&mut self) {
         self.reads.pending_messages.clear();
     }
@@ -181,7 +182,7 @@ impl Apply {
         }
     }
 
-    /// Returns false if some of the reads must wait for a later turn.
+    /// Starts serving `reads`. Returns false if some of them must wait for a later turn.
     fn serve_reads(&mut self, reads: Reads) -> bool {
         assert!(self.reads.current.is_none(), "reads overtake others");
         if reads.items.is_empty() {
@@ -228,7 +229,7 @@ impl Apply {
                 Some(Readiness::Ready) | None => {}
             }
             let (item, query) = (reads.items[index], reads.query(index));
-            // A read that began in an earlier turn gets this turn's whole budget.
+            // A read counts as long if it began in an earlier turn. It gets this turn's whole budget.
             let is_long = self.reads.budget.resume.is_some();
             let ReadResponses { items, bytes, kv_views: views, tree_views, catalog, .. } = &mut self.reads.responses;
             let abandoned = self.reads.abandoned.get(usize::from(reads.edge_id));
@@ -254,7 +255,7 @@ impl Apply {
                 self.reads.budget.spend(1, 0);
             } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes) == Progress::Pending {
                 let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.reads.records_per_turn));
-                let Some(view) = view.flatten() else { continue }; // No visits are left, so the loop ends.
+                let Some(view) = view.flatten() else { continue }; // The read budget is spent, so the loop ends.
                 bytes.truncate(self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start));
                 bytes.extend_from_slice(query);
                 self.reads.issued_views.add(&self.machine, item.realm, &view);

@@ -251,7 +251,8 @@ fn batch_pauses_when_the_edge_channel_is_full() {
     assert_eq!(messages, expected);
 }
 
-/// A follower may apply the opening of a session before the leader does. The leader must then defer the session's touch.
+/// A follower may apply the opening of a session before the leader does. The leader must then defer a touch (keep-alive) for that
+/// session.
 #[test]
 fn touches_of_sessions_that_are_not_applied_yet_wait() {
     let mut harness = Harness::new();

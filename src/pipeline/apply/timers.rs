@@ -5,8 +5,8 @@ use quorate_base::{Nanos, NodeId};
 use super::Apply;
 use crate::message::ApplyOut;
 
-/// The limit on pending commands from timers. Clients' commands wait behind them, and a lease's expiry deletes its keys. A realm
-/// with expensive commands uses a lower limit.
+/// The maximum number of pending commands from timers. It is limited because client commands wait behind them, and each lease
+/// expiry must delete the lease's keys. A realm with expensive commands uses a lower limit.
 const TIMER_COMMANDS_MAX: usize = 128;
 /// How often the leader checks for expired timers. The expiries of one interval are proposed together.
 const TIMER_INTERVAL: Nanos = Nanos(10_000_000);

@@ -40,7 +40,8 @@ pub struct Checkpointer {
     log_bytes_at_merge: u64,
     /// A checkpoint is due because of an explicit request, a repair or a retry.
     is_requested: bool,
-    /// A checkpoint is due because of the `CheckpointLimits` thresholds. Only such a checkpoint has a log allowance.
+    /// A checkpoint is due because of the `CheckpointLimits` thresholds. Only such a checkpoint has a log allowance, which limits
+    /// how much the log may grow while the checkpoint is written.
     is_frequent: bool,
     /// The earliest start of the next checkpoint, used to back off after a failure or a repair.
     not_before: Nanos,
@@ -248,7 +249,8 @@ impl Checkpointer {
         })
     }
 
-    /// The store stage paces a checkpoint by the growth of the log. That is too slow when dirty leaves are about to stall writes.
+    /// Whether the store stage should now write the checkpoint at full speed. It normally paces a checkpoint by the growth of the
+    /// log, which is too slow when dirty leaves are about to stall writes.
     fn should_unthrottle(&self, active: &ActiveCheckpoint) -> bool {
         active.is_planned && !active.is_unthrottled && self.has_memory_pressure()
     }
@@ -293,7 +295,8 @@ impl Checkpointer {
             }
             WriteStep::Planned(total_bytes) => {
                 active.is_planned = true;
-                // After a long interval, the allowance shrinks from one checkpoint to the next instead of all at once.
+                // Let the log grow by at least a quarter of the checkpoint's size. After a long interval the checkpoint is large,
+                // so the allowance starts large and shrinks from one checkpoint to the next instead of all at once.
                 let allowance =
                     active.is_frequent.then_some(self.config.limits.log_allowance_bytes.max(total_bytes / 4));
                 self.counters().running_bytes.set(total_bytes);

@@ -31,7 +31,8 @@ fn describe_error(base: Base, error: &dyn std::fmt::Display) -> String {
 }
 
 impl CheckpointLoader {
-    /// Without `leaf_reader`, `leaf_mode` must be `Load`.
+    /// Starts opening the checkpoint `root`. If `leaf_reader` is `None`, leaves cannot be read later, so `leaf_mode` must be
+    /// `Load`.
     pub fn new(
         base: Base,
         root: Arc<Root>,
@@ -70,7 +71,7 @@ impl CheckpointLoader {
     pub fn finish(self) -> Result<LoadedCheckpoint, String> {
         let OpenedCheckpoint { mut parts, checkpoint: checkpoint_index } =
             self.opener.finish().map_err(|error| describe_error(self.base, &error))?;
-        // A realm may read some records while it rebuilds its indexes.
+        // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
         for (realm, part_index, part) in &mut parts {
             if let (LoadedPart::Table(table), Some(leaf_reader)) = (part, &self.leaf_reader)
                 && checkpoint_index.paged_tables().any(|id| id == [*realm, *part_index])

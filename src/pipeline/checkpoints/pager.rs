@@ -15,7 +15,7 @@ use super::RequestIds;
 /// Limits on reads in flight: on-demand reads of leaves, and background reads of whole extents.
 const LEAF_READS_MAX: usize = 64;
 const EXTENT_READS_MAX: usize = 2;
-/// No further read of needed leaves begins while so many bytes are in flight.
+/// No on-demand read of leaves begins while at least this many bytes are in flight.
 const READ_BYTES_MAX: usize = 8 << 20;
 /// Prefetching for queued batches pauses while this many leaves are waiting to be read.
 const PREFETCH_QUEUE_MAX: usize = 1024;
@@ -79,7 +79,7 @@ impl Pager {
         self.states.get(&offset) == Some(&LeafState::Corrupt)
     }
 
-    /// Requests these leaves ahead of all others.
+    /// Requests these leaves ahead of all others. `waiter`, if given, is blocked until they are loaded.
     pub fn request_urgent(&mut self, waiter: Option<Waiter>, leaves: &[LeafRequest]) {
         for leaf in leaves.iter().rev() {
             if *self.states.entry(leaf.offset()).or_insert(LeafState::Queued) == LeafState::Queued {
@@ -118,7 +118,8 @@ impl Pager {
                 Some(leaf) => (ReadKind::Retry, vec![leaf]),
                 None => (ReadKind::Initial, self.next_run()?),
             };
-            // A leaf that has changed since it was requested may be in an extent that has been freed.
+            // Skip leaves that are no longer in the checkpoint. If a leaf has changed since it was requested, its extent may have
+            // been freed.
             leaves.extract_if(.., |leaf| !is_in_checkpoint(root, leaf)).for_each(|leaf| self.complete(leaf.offset()));
             match leaves.windows(2).all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location)) {
                 true if !leaves.is_empty() => return Some(self.start_read(kind, leaves, root, request_ids)),

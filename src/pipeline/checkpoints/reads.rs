@@ -86,7 +86,8 @@ struct BlockingLeafReader {
 }
 
 impl CheckpointConfig {
-    /// Returns `None` if this node has no page reader, and therefore cannot evict leaves.
+    /// Creates a blocking reader for the leaves of `root`. Returns `None` if this node has no page reader, and therefore cannot
+    /// evict leaves.
     pub fn leaf_reader(&self, root: &Arc<Root>) -> Option<Arc<dyn LeafReader>> {
         let root = if planted::is(Bug::PictureHoldsNothing) { Arc::new(Root::clone(root)) } else { root.clone() };
         Some(Arc::new(BlockingLeafReader {

@@ -96,7 +96,8 @@ impl LeafRepairer {
         if self.next_check_at <= now {
             self.next_check_at = now.plus(RETRY_INTERVAL);
             self.suspects.retain(|suspect| !checkpoint_index.mark_for_rewrite(parts, suspect));
-            // A corrupt leaf that is no longer a suspect has since been replaced, or is in memory after all.
+            // Stop repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since been replaced, or is in
+            // memory after all.
             let is_suspect = |offset: &u64| {
                 self.suspects.binary_search_by_key(offset, |suspect| suspect.leaf_request().offset()).is_ok()
             };

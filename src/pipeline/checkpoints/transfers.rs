@@ -36,7 +36,7 @@ impl CheckpointSender {
         &self.reads.root
     }
 
-    /// Returns false if the caller must create a new sender to serve this part.
+    /// Handles the peer's request for `part`. Returns false if the caller must create a new sender to serve it.
     pub fn request_part(&mut self, now: Nanos, root: &Arc<Root>, since: Index, part: u64) -> bool {
         self.last_request_at = now;
         let is_same = Arc::ptr_eq(root, self.root()) && since == self.since;
@@ -79,7 +79,8 @@ pub struct CheckpointReceiver {
 }
 
 impl CheckpointReceiver {
-    /// `checkpoint_index` describes `root`.
+    /// Creates a receiver that builds on the local checkpoint `root`, which `checkpoint_index` describes. If `root` is `None`, it
+    /// receives the full state.
     pub fn new(
         now: Nanos,
         base: Base,

@@ -66,7 +66,7 @@ impl EdgeAdminHandle {
         self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Returns `None` if the list is not ready yet.
+    /// Takes the list that `request_list` asked for. Returns `None` if it is not ready yet.
     pub fn take_list(&self, request_id: u64) -> Option<ConnectionList> {
         let mut result = self.result.lock().expect(NOT_POISONED);
         (result.0 >= request_id).then(|| std::mem::take(&mut result.1))

@@ -204,7 +204,7 @@ impl Connections {
         connection.is_some_and(|connection| connection.generation == conn.generation)
     }
 
-    /// Returns `None` if the connection is gone.
+    /// Returns the index of the connection's door, or `None` if the connection is gone.
     pub(super) fn door_of(&self, conn: ConnId) -> Option<usize> {
         let connection = self.slots.get(conn.slot as usize)?.as_ref()?;
         (connection.generation == conn.generation).then_some(usize::from(connection.door_index))
@@ -371,7 +371,7 @@ impl Connections {
             && let Some(buffer) = connection.link.next_chunk()
         {
             (connection.sending_bytes, connection.send_started_at) = (buffer.len(), self.now);
-            // TLS holds an encrypted copy.
+            // With TLS, count the bytes a second time, because TLS holds an encrypted copy.
             connection.sending_capacity = buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
             self.sends_in_flight += 1;
             self.counters.sends.add(1);

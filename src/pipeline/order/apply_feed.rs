@@ -70,7 +70,8 @@ impl ApplyFeed {
         self.loading = loading;
     }
 
-    /// Apply has loaded a snapshot. If it has kept its own state instead, it also still has the batches that were sent to it.
+    /// Resumes the feed after apply has loaded a snapshot. If apply replaced its state, it dropped its queued batches, so they
+    /// are sent again. If it kept its own state, it still has them.
     pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
         (self.loading, self.applied) = (false, applied);
         if is_replaced {

@@ -7,8 +7,8 @@ use quorate_replica::Msg;
 use crate::message::EdgeOut;
 use crate::order::{Order, Proposal};
 
-/// The bytes of commands that a snapshot batch may carry into a full log, about once per second. The log's reserve lasts many
-/// minutes at this rate.
+/// The maximum bytes of commands in a batch that requests a snapshot while the log is full. Such a batch is proposed about once
+/// per second, so the log's reserve lasts many minutes.
 const FULL_LOG_BATCH_BYTES: usize = 32 << 10;
 
 impl Order {
@@ -17,7 +17,8 @@ impl Order {
         let node_id = self.replica.node_id();
         match self.replica.leader() {
             Some(leader) if leader == node_id => self.queue.admit(proposal),
-            // Forward only as a member: the leader ignores non-members, and assumes that no earlier sequence was dropped.
+            // Forward only as a member. The leader would drop the commands of a non-member, and would not notice the gap when
+            // later commands arrive.
             Some(leader) if self.announced.is_member() => {
                 let epoch = self.replica.promised();
                 let Proposal { origin, first_sequence, count, commands, .. } = proposal;
@@ -35,7 +36,8 @@ impl Order {
     }
 
     pub(super) fn propose(&mut self, now: Nanos, wall_ms: u64) {
-        // A nearly full log accepts only a snapshot's batch, because the snapshot frees space.
+        // Propose no ordinary batches while the log is nearly full. It then accepts only a batch that requests a snapshot, which
+        // frees space.
         while !self.queue.is_empty()
             && !self.disk_space.is_log_full()
             && !self.is_writing_final_checkpoint()
@@ -50,7 +52,8 @@ impl Order {
             self.execute_effects(now);
             self.timings.on_proposed(now, index, queue_time);
         }
-        // Another snapshot of the same state would not free any space.
+        // A full log needs a snapshot, unless one exists at the last index. Another snapshot of the same state would not free any
+        // space.
         let needs_space = self.disk_space.is_log_full() && self.snapshots.file(self.replica.last_index()).is_none();
         let needs_snapshot = !self.uses_checkpoints() && self.snapshots.is_due(&self.limits)
             || needs_space

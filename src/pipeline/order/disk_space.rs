@@ -126,7 +126,8 @@ impl Order {
     /// Compares the size of the state with what a majority can store. The leader calls this every few milliseconds.
     pub(super) fn check_capacity(&mut self, now: Nanos) {
         let capacity = self.replica.quorum_capacity(now);
-        // Other programs may fill a disk temporarily, which must not make apply discard history.
+        // Do not report a capacity of 0 or 1, which means that the disks are full. Other programs may fill a disk temporarily,
+        // and that must not make apply discard history.
         if self.disk_space.update_quorum_capacity(capacity) && capacity > 1 {
             self.channels.apply.0.send_or_queue(ApplyIn::QuorumCapacity(capacity));
         }

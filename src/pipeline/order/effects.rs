@@ -237,7 +237,8 @@ impl Order {
         let local_addr = self.replica.config().member(self.replica.node_id());
         let local_addr = local_addr.and_then(|member| {
             let port = || member.address.rsplit_once(':')?.1.parse().ok();
-            // The port is enough, because the accepting peer sees this node's IP address.
+            // If the address has a host name, announce only its port. The accepting peer sees this node's IP address on the
+            // connection.
             member.address.parse().ok().or_else(|| Some((Ipv4Addr::UNSPECIFIED, port()?).into()))
         });
         let (member_list, keys) = (MemberList::from_replica(&self.replica), self.replica.keys());

@@ -171,7 +171,7 @@ impl Order {
                 return Err(Some(Verdict::AddressTaken));
             }
             (MemberChange::Add { node, address, is_voter }, None) => {
-                // A learner that will vote as soon as it has caught up does not count.
+                // Only one permanent learner is allowed. A learner whose promotion is already planned does not count.
                 let stays_learner = |member: &Member| {
                     let is_voter = Step::Promote { id: member.id };
                     member.role == Role::Learner && !config.plan.steps.contains(&is_voter)

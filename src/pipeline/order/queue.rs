@@ -127,7 +127,8 @@ impl ProposalQueue {
             (proposal.first_sequence..).zip(Command::decode_all(&proposal.commands))
         {
             let mut command = Vec::new();
-            // A follower of release 0.3.0 does not check the size.
+            // Reject a single command that is too large. A follower of release 0.3.0 forwards commands without checking their
+            // size.
             if Command::encode(envelope, 0, &mut command, |out| out.extend_from_slice(payload)).is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
@@ -266,7 +267,7 @@ mod tests {
         std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_body(512 << 10, None).count())).sum()
     }
 
-    /// The leader expires up to 128 znodes at a time, and each command holds a path.
+    /// The leader expires up to 128 znodes at a time. Each command holds a path, so together they can exceed the size of a batch.
     #[test]
     fn the_leaders_own_commands_are_split() {
         let (mut queue, mut commands) = (ProposalQueue::default(), Vec::new());

@@ -56,7 +56,8 @@ impl ReadIndexQueue {
         self.keep_alives.extend(keep_alives);
     }
 
-    /// Groups the reads of this turn. Returns the keep-alives if no reads follow them.
+    /// Queues this turn's reads and keep-alives as one group. If there are no reads, returns the keep-alives for the caller to
+    /// send now.
     pub fn finish_group(&mut self, now: Nanos) -> KeepAlives {
         let (reads, keep_alives) = (std::mem::take(&mut self.incoming), std::mem::take(&mut self.keep_alives));
         if reads.is_empty() {

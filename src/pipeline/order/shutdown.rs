@@ -33,8 +33,8 @@ impl Order {
         }
     }
 
-    /// A leader without peers accepts no commands during its final checkpoint, because the next startup would have to replay
-    /// them.
+    /// Whether this node is writing its shutdown checkpoint with no peer connected. A leader then proposes no commands, because
+    /// the next startup would have to replay them.
     pub(super) fn is_writing_final_checkpoint(&self) -> bool {
         self.shutdown.is_some_and(|shutdown| shutdown.checkpoint_target.is_some()) && self.replica.peers_up() == 0
     }

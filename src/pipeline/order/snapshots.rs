@@ -15,7 +15,8 @@ const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
 
 #[derive(Debug)]
 pub struct SnapshotTracker {
-    /// The sealed snapshot files, each with its length. For a root, that is the size of its checkpoint.
+    /// The sealed snapshots by index, as (length, root). A checkpoint has a root, and its length is the size of the whole
+    /// checkpoint.
     files: BTreeMap<Index, (u64, Option<Arc<Root>>)>,
     /// Snapshots that the state can be loaded from at startup. The last element is tried first.
     load_candidates: Vec<SnapshotInfo>,
@@ -69,7 +70,7 @@ impl SnapshotTracker {
         self.is_requested
     }
 
-    /// Only one snapshot is proposed at a time, and none during a pause.
+    /// Whether a snapshot may be proposed now. Only one is proposed at a time, and none before `not_before`.
     pub fn can_request(&self, now: Nanos) -> bool {
         !self.is_requested && now >= self.not_before
     }
@@ -121,7 +122,8 @@ impl SnapshotTracker {
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 
-    /// The snapshot indexes up to which the log may be compacted (while a member lags, while a member fetches a snapshot).
+    /// Returns two snapshot indexes up to which the log may be compacted. The first applies while a member lags, and the second
+    /// while a member fetches a snapshot.
     pub fn compaction_floors(&mut self, limits: &OrderLimits) -> (Index, Index) {
         while self.log_positions.len() > 1 && self.log_bytes - self.log_positions[0].1 > limits.transfer_retained_bytes
         {

@@ -28,7 +28,8 @@ impl BatchTimings {
         self.traces.begin(now, trace);
     }
 
-    /// Follows `on_appended` on the leader. `queue_time` is the time that the oldest command spent in the queue.
+    /// Starts timing the commit of a batch. The leader calls this after `on_appended`. `queue_time` is the time that the oldest
+    /// command spent in the queue.
     pub fn on_proposed(&mut self, now: Nanos, index: Index, queue_time: Nanos) {
         self.commit.begin(index.0, now);
         self.traces.set_queue_time(index, queue_time);

@@ -79,7 +79,8 @@ impl Order {
     pub(super) fn on_sealed(&mut self, now: Nanos, index: Index, verified: bool) {
         let is_fetched = self.replica.on_fetched_snapshot(now, index, verified);
         self.execute_effects(now);
-        // Always report a failure to apply, because it may come from apply's conversion of a fetched snapshot.
+        // The apply stage needs the result for its own snapshots. It also gets every failure, which may come from its conversion
+        // of a fetched snapshot.
         if !is_fetched || !verified {
             self.channels.apply.0.send_or_queue(ApplyIn::SnapshotSealed {
                 index,
@@ -97,8 +98,8 @@ impl Order {
         }
     }
 
-    /// Relays damage reports from blocked readers, which cannot wake the apply stage. This stage runs at least once per
-    /// heartbeat.
+    /// Passes the damaged leaves that blocked readers have reported to the apply stage. The readers cannot wake that stage, so
+    /// the order stage polls for them: it runs at least once per heartbeat.
     pub(super) fn forward_damage_reports(&mut self) {
         let volume = &self.disk_space.volume;
         if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)

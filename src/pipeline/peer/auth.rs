@@ -31,10 +31,11 @@ pub type Nonce = [u8; 32];
 
 const CHALLENGE_MAGIC: &[u8; 8] = b"quorate?";
 pub(super) const RESPONSE_MAGIC: &[u8; 8] = b"quorate!";
-/// The callee's nonce begins with this and its id, so its proof cannot be relayed as that of another node. In release 0.3.0, the
-/// whole nonce is random.
+/// The callee's nonce begins with this prefix and the callee's node id, so that its proof cannot be relayed as that of another
+/// node. In release 0.3.0, the whole nonce is random.
 const CALLEE_MAGIC: &[u8; 7] = b"callee:";
-/// The caller's nonce begins with this and a part of a fingerprint if only the node with that key may accept the hello.
+/// Marks a hello that only one node may accept. The caller's nonce then begins with this prefix and the first `RECIPIENT_LEN`
+/// bytes of that node's key fingerprint.
 const RECIPIENT_MAGIC: &[u8; 6] = b"tokey:";
 const RECIPIENT_LEN: usize = 12;
 /// `magic u64 | nonce 32 | proof 32`

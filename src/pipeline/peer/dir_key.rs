@@ -21,7 +21,7 @@ impl DirKey {
         fingerprint(self.0.public_key().as_ref())
     }
 
-    /// `purpose` provides domain separation, so that a signature is not valid for any other use.
+    /// Signs `parts`. The signature also covers `purpose`, so that it is not valid for any other use.
     pub fn sign(&self, purpose: &str, parts: &[&[u8]]) -> KeySignature {
         let public_key = self.0.public_key().as_ref().try_into().expect("Ed25519's keys have 32 bytes");
         let signature = self.0.sign(&signing_message(purpose, parts));
@@ -44,7 +44,7 @@ fn fingerprint(public_key: &[u8]) -> Fingerprint {
     Fingerprint(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
-/// Plain concatenation is unambiguous, because all parts but the last have a fixed length.
+/// Builds the bytes to sign. Plain concatenation is unambiguous, because all parts but the last have a fixed length.
 fn signing_message(purpose: &str, parts: &[&[u8]]) -> Vec<u8> {
     [b"quorate ", purpose.as_bytes(), b"\0", &parts.concat()].concat()
 }

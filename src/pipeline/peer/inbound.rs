@@ -101,7 +101,8 @@ impl Peers {
         }
         let generation = (hello.peer_state.boot, hello.connection_seq);
         let existing_index = self.latest_connections.iter().position(|(sender, ..)| *sender == hello.from);
-        // The call of an impostor, which had another key, must not count against the member.
+        // Reject a stale connection only if the newer one had the same key. Otherwise an impostor with another key could lock the
+        // member out.
         if existing_index.is_some_and(|index| {
             generation < self.latest_connections[index].1 && key == self.latest_connections[index].2
         }) {

@@ -1,7 +1,7 @@
 //! Looks up keys for the replica: see `replica::claims`.
 //!
-//! A lookup dials an address that the operator has given, and requests the member list on that connection. Unlike a caller, the
-//! responding node thus cannot choose whom this node takes it for.
+//! A lookup dials an address that the operator has given, and requests the member list on that connection. The address identifies
+//! the responding node, whereas a node that dials in can claim any id.
 
 use quorate_base::ports::{Net, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, NodeId, host_of};
@@ -10,21 +10,21 @@ use quorate_replica::KeyReport;
 use super::{CHALLENGE_PREFIX, MemberList, PeerOut, PeerQuery, Peers, REDIAL_DELAY_MAX, decode_response, members};
 
 const TIMEOUT: Nanos = Nanos(5_000_000_000);
-/// No list of members is longer.
+/// The maximum size of a response. Every valid member list fits.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug, Default)]
 pub struct KeyLookups {
     /// The addresses of the trusted peers.
     trusted_peers: Vec<String>,
-    /// They are trusted only while this node joins.
+    /// Whether `trusted_peers` are trusted only until this node has joined.
     is_join_only: bool,
     pending: Vec<KeyLookup>,
 }
 
 #[derive(Debug, Default)]
 struct KeyLookup {
-    /// `None` for a trusted peer.
+    /// The member whose key is looked up, or `None` if the lookup goes to a trusted peer.
     member: Option<NodeId>,
     address: String,
     token: u64,
@@ -73,14 +73,14 @@ impl Peers {
                 && let Some(socket_addr) = members::resolve(self.resolver.as_deref(), &address)
             {
                 self.dial_count += 1;
-                let token = self.dial_count << 8; // The low byte of a link's token is a node id, which is never 0.
+                let token = self.dial_count << 8; // Link tokens have a nonzero node id in the low byte, so they cannot collide.
                 pending.push(KeyLookup { member, address, token, started_at: now, ..KeyLookup::default() });
                 net.dial(token, socket_addr);
             }
         }
     }
 
-    /// Returns false if the event does not belong to a lookup.
+    /// Handles a network event for a lookup. Returns false if the event does not belong to one.
     pub(super) fn on_lookup_event(&mut self, event: &NetEvent<'_>, net: &mut impl Net) -> bool {
         let matches_event = |lookup: &KeyLookup| match event {
             NetEvent::Dialled { token, .. } | NetEvent::DialFailed { token, .. } => lookup.token == *token,
@@ -125,7 +125,7 @@ impl Peers {
         }
     }
 
-    /// Returns true if more input is needed.
+    /// Answers a challenge, or reports the received keys to the order stage. Returns true if more input is needed.
     fn process_response(&mut self, lookup: &mut KeyLookup) -> bool {
         if let Some(rest) = lookup.input.strip_prefix(CHALLENGE_PREFIX) {
             if let Some(nonce) = rest.first_chunk() {

@@ -23,7 +23,7 @@ pub struct Link {
     /// The peer has connected to this node but is not in its configuration. The link exists while that peer is connected. Without
     /// it, a node that missed a membership change could not respond to the new members and would never learn of them.
     pub is_non_member: bool,
-    /// The key of that non-member. See `Authenticator::sign_hello_for`.
+    /// If the peer is a non-member, the key that it presented. See `Authenticator::sign_hello_for`.
     pub recipient: Option<Fingerprint>,
     /// This node's address has been sent to the other node.
     pub has_sent_address: bool,
@@ -48,7 +48,8 @@ impl Link {
         }
     }
 
-    /// Whether to send a message that the order stage created after it had seen this many new links.
+    /// Whether this link may carry `msg`. `links_seen` is the number of `PeerOut::Up` events that the order stage had seen when
+    /// it created the message.
     ///
     /// A leader ignores the commands before the first one that it receives from an origin. Some of those may have been lost with
     /// the previous connection. So a new connection carries no commands until the order stage has noticed it and resent them all.
@@ -60,7 +61,7 @@ impl Link {
         host_of(&self.address)
     }
 
-    /// Returns `None` for a host name.
+    /// The peer's IP address, or `None` if its address is a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         self.address.parse::<SocketAddr>().ok().map(|address| address.ip())
     }

@@ -6,8 +6,8 @@ use quorate_replica::Replica;
 
 use super::queries;
 
-/// The members, as far as this node knows, each with its id, its address, its key's fingerprint, and whether a node has taken its
-/// place. This is not enough to impersonate a member.
+/// The members, as far as this node knows. The encoded list shows each member's id, address and key fingerprint, and whether its
+/// incarnation is known. This is not enough to impersonate a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList(pub Membership);
 
@@ -15,7 +15,8 @@ pub struct MemberList(pub Membership);
 const REDACTED_INCARNATION: Incarnation = Incarnation(1);
 
 impl MemberList {
-    /// The roll of a joining node is empty, because the configurations that it replays are out of date.
+    /// Returns the replica's current members. The list of a joining node is empty, because the configurations that it replays are
+    /// out of date.
     pub fn from_replica(replica: &Replica) -> MemberList {
         if replica.is_joining() { MemberList::default() } else { MemberList(replica.config().clone()) }
     }
@@ -47,7 +48,7 @@ impl MemberList {
         MemberList::decode_with_key(body).map(|(cluster, members, _)| (cluster, members))
     }
 
-    /// Also returns the key of the responding node.
+    /// Like `decode`, but also returns the key of the responding node.
     pub(super) fn decode_with_key(body: &[u8]) -> Result<(ClusterId, Membership, Option<Fingerprint>), &'static str> {
         let (cluster, mut rest) = body.split_first_chunk::<16>().ok_or(queries::NOT_A_QUORATE_NODE)?;
         let members =

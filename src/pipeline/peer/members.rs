@@ -43,7 +43,8 @@ impl Peers {
         }
         match self.links.get(&id) {
             Some(link) => identity.matches_host(link.host()),
-            // The peer is not in this node's configuration yet.
+            // The peer is not in this node's configuration yet, so its certificate must name the IP address that it connects
+            // from.
             None => remote_ip.is_some_and(|ip| identity.matches_host(&ip.to_string())),
         }
     }

@@ -11,11 +11,12 @@ use quorate_replica::{FRAME_MAX, Msg};
 use super::link::{Link, LinkState};
 use super::{NON_MEMBER_LINKS_MAX, Peers};
 
-/// A joining node treats all members as non-members.
+/// The maximum number of inbound connections from non-members. It includes `MEMBERS_MAX`, because a joining node treats all
+/// members as non-members.
 pub const INBOUNDS_MAX: usize = MEMBERS_MAX + NON_MEMBER_LINKS_MAX;
 /// Limits the incomplete frames of all non-members. Separately limits their messages that wait for the order stage.
 const BYTES_MAX: usize = 3 * FRAME_MAX;
-/// A batch takes whole pages in memory.
+/// The extra bytes charged for each batch, because a batch takes whole pages in memory.
 const BATCH_PADDING: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -42,7 +43,8 @@ impl Peers {
             Some(link) if link.is_non_member && link.recipient != key => {
                 link.address = address;
                 link.recipient = key;
-                // A pending dial goes to the previous caller, which must not get a hello for this key.
+                // Abandon a pending dial. It goes to the previous caller's address, and that caller must not get a hello for the
+                // new key.
                 if let LinkState::Dialling { .. } = link.state {
                     link.state = LinkState::Down { dial_at: Nanos(0) };
                 }
@@ -58,7 +60,8 @@ impl Peers {
         self.member_list.0.member(node.id).is_none_or(|member| member.incarnation != node.incarnation)
     }
 
-    /// Closes the oldest connections while there are too many, and the largest while they hold too much.
+    /// Enforces the limits on non-members. Closes their oldest connections while there are too many, and their largest while
+    /// their incomplete frames exceed `BYTES_MAX`.
     pub(super) fn evict_non_members(&mut self, net: &mut impl Net) {
         loop {
             let non_members = || {

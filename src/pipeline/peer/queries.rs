@@ -189,7 +189,8 @@ impl Peers {
         Ok(false)
     }
 
-    /// Whether the page needs a member's key. A joining node knows none, so it shows only its status.
+    /// Whether a query for `page` must be signed by a member. A joining node knows no member's key, so it serves only its status
+    /// page, `node`.
     fn requires_member_key(&self, page: &str) -> bool {
         self.member_list.0.has_keys() || self.member_list.is_joining() && page != "node"
     }

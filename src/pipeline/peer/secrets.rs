@@ -9,10 +9,10 @@ use super::auth::Nonce;
 /// The minimum length of a secret. Shorter ones could be guessed.
 const SECRET_LEN_MIN: usize = 16;
 
-/// Clones share the current secrets.
+/// The cluster's current secrets. All clones share them, so `replace` affects every clone.
 #[derive(Clone, Debug)]
 pub struct Secrets {
-    /// Never empty.
+    /// One HMAC key for each secret. The list is never empty.
     keys: Arc<Mutex<Arc<[hmac::Key]>>>,
     /// Also accept peers without a proof, because their build or configuration may not have the secret yet.
     pub is_optional: bool,

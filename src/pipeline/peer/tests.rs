@@ -454,7 +454,8 @@ fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
     assert_eq!(Vec::from_iter(peers.inbounds.keys().copied()), [conn(4)]);
 }
 
-/// Regression: a process without the secret, at the port of a stopped member, passed the caller's nonce on to a running one.
+/// Regression: a process without the secret listened at the port of a stopped member. It obtained a valid proof by passing the
+/// caller's nonce on to a running member.
 #[test]
 fn the_proof_of_a_callee_is_not_valid_for_another_node() {
     let (mut peers, _events, mut net) = setup(64);
@@ -485,7 +486,8 @@ fn impostor_connection_does_not_lock_a_member_out() {
 fn non_members_have_limited_connections_and_memory() {
     let mut large_frame = Vec::new();
     Msg::LeafResponse { offset: 0, bytes: vec![0; 7 << 20] }.encode(&mut large_frame);
-    // Idle non-members, incomplete frames, messages that wait, and messages that the order stage takes.
+    // The four cases are: idle non-members, incomplete frames, messages that wait for the order stage, and messages that the
+    // order stage consumes at once.
     for (count, bytes, is_drained, expected_open) in [
         (40, &[][..], false, non_members::INBOUNDS_MAX),
         (5, &large_frame[..7 << 20], false, 3),

@@ -92,8 +92,8 @@ impl Harness {
         self.turn();
     }
 
-    /// Reads all batches and returns the damaged ones. Recovery checks only frames below the watermark, so it misses damaged
-    /// bodies.
+    /// Reads all batches and returns the indexes of the damaged ones. Recovery can miss these, because it does not check the
+    /// bodies of batches that are recorded as durable.
     pub fn find_damage(&mut self) -> Vec<Index> {
         self.settle();
         self.outputs.clear();

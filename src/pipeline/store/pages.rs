@@ -239,7 +239,8 @@ impl Store {
                     if planted::is(Bug::StripsOfNewestRoot) { parent.and(pages.current_root.clone()) } else { parent };
                 pages.attempt =
                     Some(Attempt { index, attempt_id, verify_writes, is_urgent: false, parent, queue, extents, pacer });
-                // The state has come from a snapshot file, which stays until this checkpoint has replaced it.
+                // Without a current root, the state came from a snapshot file. That file takes disk space until this checkpoint
+                // replaces it, so return the free slots to the file system.
                 if pages.current_root.is_none() {
                     self.release_free_slots(disk);
                 }

@@ -16,7 +16,7 @@ use quorate_journal::snapshot::{Trailer, round_up_to_page};
 
 use super::ops::{DiskOps, Op};
 
-/// Chunk writes of one file in flight.
+/// The maximum number of chunk writes in flight per file.
 const WRITES_MAX: usize = 4;
 
 /// The maximum number of queued chunks per file.
@@ -54,7 +54,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Snapshots {
     cluster: ClusterId,
-    /// The valid file for each index, and newly written files that will replace it.
+    /// The valid file for each index. `new_files` holds the newly written files that replace these on `SnapshotKeep`.
     files: BTreeMap<Index, File>,
     new_files: BTreeMap<Index, File>,
     /// The unused file of each index that had two files at startup.
@@ -86,7 +86,8 @@ struct FileWriter {
     seal_state: Option<SealState>,
     /// The log's free space when the snapshot began, plus the space recycled since.
     log_free_bytes: u64,
-    /// The approximate length of the file; 0 if a peer sends it.
+    /// The approximate length of the file, for pacing the log. It is 0 for a checkpoint root and for a snapshot that a peer
+    /// sends.
     total_bytes: u64,
     /// Bytes that are on the disk.
     written_bytes: u64,
@@ -142,7 +143,7 @@ struct SealState {
 }
 
 impl Snapshots {
-    /// Of two files for one index, the last one is used, and the other may be overwritten.
+    /// Starts tracking the existing `files`. If two have the same index, the last one is used, and the other may be overwritten.
     pub fn new(cluster: ClusterId, files: Vec<File>) -> Snapshots {
         let (mut by_index, mut duplicates) = (BTreeMap::new(), BTreeSet::new());
         for file in files {
@@ -177,7 +178,8 @@ impl Snapshots {
         self.writers.values().map(FileWriter::reserved_log_bytes).max().unwrap_or(0)
     }
 
-    /// Adds freed log space. The log below the previous snapshot may be recycled after the next snapshot has begun.
+    /// Adds recycled log space to the budget of each snapshot in progress. This is needed because the log below the previous
+    /// snapshot may be recycled after the next snapshot has begun.
     pub fn on_recycled(&mut self, bytes: u64) {
         self.writers.values_mut().for_each(|file| file.log_free_bytes += bytes);
     }

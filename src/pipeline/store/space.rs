@@ -37,7 +37,7 @@ impl Store {
         // If no further segment can be created, reserve the last ones for batches that lead to free space, namely an epoch's
         // first batch and snapshot batches. The log stays full while a retry is in progress.
         let is_full = free_segments <= reserved && (at_limit || self.space.retry_at.is_some());
-        // Report nothing during the first attempt, because there is no reason yet to reject writes or to accept them again.
+        // Report each change, but keep the log marked as full until at least one segment is free.
         if is_full != self.space.reported_full && (is_full || free_segments > 0) {
             self.space.reported_full = is_full;
             self.outbox.push_back(StoreOut::LogFull(is_full));
@@ -54,7 +54,7 @@ impl Store {
         self.space.retry_at.is_some()
     }
 
-    /// When to try again on a full file system.
+    /// When to retry creating a segment. Returns `Nanos::MAX` if the last attempt succeeded or an attempt is in flight.
     pub(super) fn retry_at(&self) -> Nanos {
         self.space.retry_at.filter(|_| !self.space.is_creating).unwrap_or(Nanos::MAX)
     }

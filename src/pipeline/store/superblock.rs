@@ -1,5 +1,6 @@
-//! Writes the superblock, one generation at a time. The two copies of a generation are written sequentially, so a crash can tear
-//! at most one. Changes that arrive during a write are merged into the next generation, and the last value wins.
+//! Writes the superblock, one generation (version of the superblock) at a time. The two copies of a generation are written
+//! sequentially, so a crash can tear at most one. Changes that arrive during a write are merged into the next generation, and the
+//! last value wins.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Epoch, Index, Membership};
@@ -130,8 +131,8 @@ fn successor(log: &Log, change: &Change) -> Superblock {
         assert_eq!(hard_state.boot, previous.boot, "the boot count must not change while the store runs");
         assert_eq!(hard_state.incarnation, previous.incarnation, "the incarnation must not change");
         let commit_limit = match hard_state.base.index > previous.base.index {
-            // The durable index may still be held back by damage below the new base, which becomes irrelevant only with this
-            // write.
+            // When the base advances, use the end of the log as the limit. The durable index may be too low, because damage below
+            // the new base holds it back until this write completes.
             true => log.last_index().max(hard_state.base.index),
             false => log.durable().max(hard_state.base.index).max(previous.commit),
         };

@@ -48,7 +48,7 @@ impl State {
         self.table(TableId::Grants).get(&acl_key(kind, id)).and_then(Grant::open)
     }
 
-    /// Finds a token by its secret, or a policy or role by its name.
+    /// Returns the id of the grant with this kind and name. A token's name is its secret.
     pub fn grant_id_by_name(&self, kind: AclKind, name: &str) -> Option<Id> {
         self.table(TableId::GrantNames).get(&acl_key(kind, name.as_bytes()))?.try_into().ok()
     }

@@ -73,7 +73,8 @@ pub(super) fn check_index(key: &[u8], entry: Option<Entry<'_>>, index: u64) -> R
     Err(format!("failed index check for key {key}, current modify index {} != {index}", entry.modify))
 }
 
-/// A transaction's error for an unmet condition. Outside a transaction the response would be `false`.
+/// Returns the error text for an operation whose condition did not hold in a transaction. Outside a transaction, the client gets
+/// `false` instead of an error.
 pub(super) fn condition_failed(op: &Op<'_>) -> String {
     let action = |action: &Verb| if *action == Verb::DeleteCas { "delete" } else { "set" };
     match op {

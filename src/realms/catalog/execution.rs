@@ -57,7 +57,8 @@ pub(super) enum Step {
     DeleteServices(String),
     /// Deletes the prepared queries of an ended session.
     DeleteQueries(Id),
-    /// Applies restored operations, starting at `offset`. `ReplayStaged` does so for each slice in a table.
+    /// Applies the encoded operations of a restore, starting at `offset`. `ReplayStaged` does so for each group of operations in
+    /// its table.
     Replay {
         ops: Vec<u8>,
         offset: usize,
@@ -82,14 +83,15 @@ pub(super) struct Execution {
     /// The catalog's index after a restore.
     pub restored_index: u64,
     pub wall_ms: u64,
-    /// `None` if no permissions are checked.
+    /// The client whose permissions apply to this command, or `None` if no permissions are checked.
     caller: Option<Caller>,
     pub has_changed: bool,
     steps: Vec<Step>,
-    /// One bit for each changed fixed topic. `notifications` holds all other notifications, encoded.
+    /// One bit for each `Topic` that this command has changed. `notifications` holds all other notifications, encoded.
     changed_topics: u32,
     notifications: Vec<u8>,
-    /// Notifications were skipped because there was no subscriber. A reader may have subscribed since.
+    /// Notifications were skipped because there was no subscriber. If a reader subscribes before the command ends, it gets
+    /// `Notification::All` instead.
     has_skipped_notifications: bool,
     /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
     pub timers: Vec<(Id, Nanos)>,
@@ -116,8 +118,8 @@ impl Execution {
         old.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
     }
 
-    /// Wakes the queries on each service of a node. A repeated call for the same node is skipped, except in a restore, where the
-    /// index varies.
+    /// Queues a step that wakes the queries on each service of a node. A repeated call for the same node is skipped, except in a
+    /// restore, where the modify index can change between calls.
     pub fn notify_services(&mut self, node: &str) {
         if self.last_notified_node != node || self.restored_index > 0 {
             self.last_notified_node = node.into();
@@ -337,7 +339,8 @@ impl Catalog {
         if op.is_read_only() {
             let Execution { usage, results, errors, .. } = &mut self.execution;
             match *op {
-                // A failed transaction returns only its errors.
+                // An earlier operation has failed, so the reply will hold only errors. Run the read for its error, and discard
+                // its results.
                 _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
                 Op::Key(Verb::GetTree, prefix, _) => usage.read_tree(&self.state, &authorizer, prefix, results)?,
                 _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,

@@ -16,7 +16,7 @@ use super::{Catalog, dual_index, errors};
 /// deletions.
 const TOMBSTONE_RECORDS_MAX: u64 = 2 * 4096;
 
-/// The key of a tombstone.
+/// Returns the key under which the tombstone table records the deletion of `key`. With `is_tree`, `key` is a deleted prefix.
 pub(super) fn tombstone_key(key: &[u8], is_tree: bool) -> Vec<u8> {
     [if is_tree { b"t" } else { b"k" }, key].concat()
 }

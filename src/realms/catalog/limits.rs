@@ -43,7 +43,7 @@ impl Usage {
         self.dropped_bytes > 0
     }
 
-    /// Drops the results if they are too large.
+    /// Drops the results if they exceed `RESULT_BYTES_MAX`. If the limits are enforced, this also fails the operation.
     pub fn check_results(&mut self, results: &mut Vec<u8>) -> Result<(), OpError> {
         if results.len() <= RESULT_BYTES_MAX {
             return Ok(());

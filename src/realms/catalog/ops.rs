@@ -19,8 +19,8 @@ pub const RENEW: u8 = 2;
 /// The leader expires a session or token. Payload: its id and the time of its last renewal. A later renewal voids the command.
 pub const EXPIRE: u8 = 3;
 
-/// Stages a slice of a restore. Payload: the restore's id, the slice's number, operations. Slice 0 starts a new restore. The
-/// reply has `CONDITION_FAILED` if another restore has taken over.
+/// Stores one slice (a numbered group of operations) for a later `RESTORE`. Payload: the restore's id, the slice's number,
+/// operations. Slice 0 starts a new restore. The reply has `CONDITION_FAILED` if another restore has taken over.
 pub const STAGE_RESTORE: u8 = 12;
 /// The slice number that aborts a restore and discards its slices.
 pub const ABORT_RESTORE: u64 = u64::MAX;
@@ -31,7 +31,7 @@ pub const EXPIRE_KEYS: u8 = 14;
 /// The leader reports a missed heartbeat. See the module `heartbeats`.
 pub const HEARTBEAT_MISSED: u8 = 8;
 
-/// Flags of `WRITE`.
+/// The flag that makes a `WRITE` a transaction.
 pub const FLAG_TXN: u8 = 1;
 
 /// Flags of a reply.
@@ -50,7 +50,7 @@ pub enum Verb {
     Cas,
     Delete,
     DeleteCas,
-    // The remaining verbs apply only to keys.
+    // The remaining verbs apply only to keys, except that `Op::Grant` also accepts `CheckIndex`.
     DeleteTree,
     Lock,
     Unlock,
@@ -112,7 +112,8 @@ pub enum Op<'a> {
     /// Registers a client's host with its `serfHealth` check, unless the host already has a node. This needs no separate
     /// permission.
     RegisterHost(Node<'a>, Check<'a>),
-    /// `Cas` creates a policy, role or token, and `Set` updates one. A token keeps its secret.
+    /// Acts on an ACL record, such as a policy, role or token. `Cas` creates it, `Set` updates it, `Delete` removes it, and
+    /// `CheckIndex` verifies that it is unchanged. An updated token keeps its secret.
     Grant(Verb, AclKind, Id, Grant<'a>),
     /// Creates a management token, if the first field (the reset index) equals the index of the last bootstrap.
     Bootstrap(u64, Id, Grant<'a>),
@@ -317,7 +318,7 @@ pub enum OpResult<'a> {
     Service(Service<'a>),
     /// A check with its node's name and its service.
     Check(&'a str, Check<'a>, Service<'a>),
-    /// The last field holds the names of the linked policies and roles. A deleted one has an empty name.
+    /// An ACL record. The last field holds the names of its linked policies and roles, with an empty name for each deleted one.
     Grant(AclKind, Id, Grant<'a>, &'a [u8]),
 }
 

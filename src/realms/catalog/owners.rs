@@ -19,8 +19,8 @@ impl State {
     }
 }
 
-/// The owners of a check: the server on its node, or else one chosen by rendezvous hashing. In the latter case `serfHealth` has
-/// two owners.
+/// Returns the servers that probe a check. A server on the check's node is its only owner. Otherwise rendezvous hashing chooses
+/// one owner, or two for `serfHealth`. Unused entries are `None`.
 pub fn owners<'a>(servers: &[Server<'a>], node: &str, check: &str) -> [Option<Server<'a>>; 2] {
     if let Some(local_server) = servers.iter().find(|server| server.eq_ignore_ascii_case(node)) {
         return [Some(local_server), None];

@@ -123,8 +123,9 @@ impl State {
         Ok(authorizer)
     }
 
-    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in its
-    /// reply. An operation passes if an earlier one may change the permission that it needs.
+    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in
+    /// its reply. If an earlier operation may change which permission a later one needs, the later one is left for the realm to
+    /// check.
     pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
         let (mut fields, mut errors) = (FieldReader(payload), Vec::new());
         let Some((flags, caller @ Some(_))) = ops::take_header(&mut fields) else { return errors };
@@ -165,7 +166,8 @@ impl State {
         self.node(node).map_or(node, |node| node.name)
     }
 
-    /// Authorizes an operation again if it spells its node differently from the catalog.
+    /// Authorizes an operation again under its node's registered name, if the request spells that name differently. Lookups
+    /// ignore case but rules do not, so another spelling could otherwise bypass a rule.
     pub(super) fn authorize_stored_name(&self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
         if authorizer.caller.is_none() || op.is_read_only() {
             return Ok(());
@@ -201,7 +203,7 @@ impl State {
         let is_delete = |verb| matches!(verb, Verb::Delete | Verb::DeleteCas);
         match *op {
             Op::Key(Verb::Get | Verb::GetOrEmpty | Verb::GetTree, ..) => Ok(()),
-            // The result of these checks reveals information about the key.
+            // These verbs need read permission, because their result reveals information about the key.
             Op::Key(Verb::CheckSession | Verb::CheckIndex, key, _) => {
                 authorizer.require(Resource::Key, Access::ToRead, key)
             }
@@ -215,7 +217,7 @@ impl State {
                 require_write(Resource::Node, existing.map_or(node.name, |old| old.name))?;
                 require_write(Resource::Node, node.name)
             }
-            // Servers submit these without a token.
+            // Servers submit these without a token, and so skip authorization. Any other caller needs `operator:write`.
             Op::ServerAlive(_) | Op::ProbeResult(..) => require_write(Resource::Operator, ""),
             Op::RegisterHost(..) => Ok(()),
             // Write permission on a node allows deleting its services and checks.

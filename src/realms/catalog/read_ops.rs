@@ -6,8 +6,8 @@ use super::records::Entry;
 use super::rules::Resource;
 use super::{State, errors};
 
-/// Emits the result, if the caller may read it. An error fails the transaction. `GetTree` emits nothing here, because the realm
-/// and the door each bound its work in their own way.
+/// Executes a read-only operation, and passes its result to `emit` if the caller may read it. An error fails the transaction.
+/// `GetTree` emits nothing here, because the realm and the door each bound its work in their own way.
 pub fn execute_read(
     state: &State,
     authorizer: &Authorizer<'_>,

@@ -184,7 +184,8 @@ impl<'a> Session<'a> {
 }
 
 record! {
-    /// A policy, role or token. A policy has rules, a role also links to policies, and a token also links to roles.
+    /// An ACL record: a policy, role, token, auth method or binding rule. A policy has rules, a role also links to policies, and
+    /// a token also links to roles.
     Grant {
         /// Unique within the kind. For a token this is the secret.
         name: text,

@@ -80,14 +80,14 @@ impl Catalog {
                 return Progress::Done;
             }
             self.save_state();
-            // The index must not go backwards for the clients of either cluster.
+            // Continue above both this cluster's index and the snapshot's, so that no client sees the index go backwards.
             self.execution.restored_index = self.execution.index.max(last_index.saturating_add(1));
             let servers = server_ops(&self.state);
             let builtins = builtin_acl_ops(&self.state, self.execution.restored_index);
             let staged = std::mem::take(self.state.table_mut(TableId::RestoreStaging));
             self.state = State { index: self.state.index, ..State::default() };
             (self.timers, self.heartbeats) = (Timers::default(), Timers::default());
-            // Steps run in reverse order.
+            // Steps form a stack, so the servers are restored first and the built-in ACL records last.
             self.execution.push_step(Step::Replay { ops: builtins, offset: 0 });
             self.execution.push_step(Step::ReplayStaged(staged.into()));
             self.execution.push_step(Step::Replay { ops: servers, offset: 0 });
@@ -120,7 +120,8 @@ impl Catalog {
         true
     }
 
-    /// Applies one restored operation. Failures are ignored, such as a lock whose session no longer exists.
+    /// Applies the operation at `offset` and advances past it. Returns false if none is left. Ignores failures, such as a lock
+    /// whose session no longer exists.
     pub(super) fn replay(&mut self, ops: &[u8], offset: &mut usize) -> bool {
         let mut fields = FieldReader(&ops[*offset..]);
         let Some(op) = Op::take(&mut fields) else { return false };
@@ -147,7 +148,7 @@ impl CatalogImporter {
         self.catalog.stage_restore(&payload, &mut Effects::default());
     }
 
-    /// `last_index` is the highest index of the source system.
+    /// Applies the added operations and returns the catalog. `last_index` is the highest index of the source system.
     pub fn finish(mut self, last_index: u64) -> Catalog {
         let payload = [0, last_index].map(u64::to_le_bytes).concat();
         let (mut effects, mut is_resumed) = (Effects::default(), false);

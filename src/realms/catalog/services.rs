@@ -63,7 +63,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// A change to a service also wakes queries on nodes.
+    /// Records that a service on `node` has changed. This wakes queries on nodes as well as queries on services.
     fn mark_services_changed(&mut self, node: &str) {
         self.mark_changed(Topic::Services);
         self.mark_changed(Topic::Nodes);

@@ -16,7 +16,7 @@ pub struct State {
     pub(super) tables: [Table; TABLE_COUNT],
     /// The index of the last command that changed anything.
     pub(super) index: u64,
-    /// The index of each fixed topic's last change.
+    /// The index of the last change to each `Topic`.
     pub(super) topic_indexes: [u64; TOPIC_COUNT],
     /// Tombstones up to this index have been discarded, so no key listing reports a lower index.
     pub(super) reaped_index: u64,
@@ -51,7 +51,7 @@ impl State {
         &mut self.tables[table_id as usize]
     }
 
-    /// Writes a record, or sets `write_error`.
+    /// Writes a record. If the key is too long, sets `write_error` instead.
     pub(super) fn put(&mut self, table_id: TableId, key: &[u8], value: &[u8]) {
         match TableKey::new(key) {
             Ok(key) => _ = self.table_mut(table_id).put(key, value),
@@ -270,7 +270,7 @@ impl State {
         records.into_iter().filter_map(Event::open)
     }
 
-    /// Stores the indexes under `m` in the `Meta` table.
+    /// Copies `index`, `reaped_index` and `topic_indexes` into the `Meta` table, under the key `m`.
     pub(super) fn write_counters(&mut self) {
         let mut record = Vec::new();
         record.put_number(self.index);
@@ -279,7 +279,8 @@ impl State {
         self.table_mut(TableId::Meta).put(b"m", &record);
     }
 
-    /// Loads the indexes. Returns `None` if they are malformed. Topics that an older snapshot lacks get index 0.
+    /// Loads the indexes that `write_counters` stored. Returns `None` if they are malformed, or missing from a non-empty state.
+    /// Topics that an older snapshot lacks get index 0.
     pub(super) fn read_counters(&mut self) -> Option<()> {
         let Some(record) = self.table(TableId::Meta).get(b"m") else {
             return self.tables.iter().all(Table::is_empty).then_some(());

@@ -5,7 +5,7 @@
 /// Identifies a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableId {
-    /// Holds the indexes of the realm and the fixed topics under `m`, and the `AutopilotConfig` under `s`.
+    /// Holds the realm's index and the index of each `Topic` under the key `m`, and the `AutopilotConfig` under `s`.
     Meta,
     /// Maps a named topic (see `topics`) to the index of its last change.
     Topics,

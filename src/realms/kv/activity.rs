@@ -14,7 +14,7 @@ pub struct Activity {
     /// Versions that compactions have freed.
     pub freed_versions: u64,
     pub leases_renewed: u64,
-    /// Includes expired leases.
+    /// The number of leases that have ended, including expired ones.
     pub leases_ended: u64,
     pub leases_expired: u64,
     /// The number of granted leases in each TTL bucket.

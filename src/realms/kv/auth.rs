@@ -331,7 +331,7 @@ impl Auth {
         format!("{body}.{signature}").into_bytes()
     }
 
-    /// Returns the user and the age of the token.
+    /// Returns the token's user and age. Returns `None` if the token is invalid or expired, or its user id no longer exists.
     fn resolve_token(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
         let text = std::str::from_utf8(token).ok()?;
         let (user, rest) = text.split_once('.')?;

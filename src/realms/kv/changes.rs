@@ -26,7 +26,7 @@ pub struct KeyChange<'a> {
 }
 
 impl<'a> KeyChange<'a> {
-    /// A record with version 0 represents a deletion.
+    /// Creates the change that wrote `record` at `revision`. A record with version 0 represents a deletion.
     pub fn new(revision: Revision, record: Record<'a>) -> KeyChange<'a> {
         KeyChange { revision, is_deletion: record.is_deletion(), record, previous: None, replaced_at: None }
     }
@@ -39,8 +39,8 @@ impl<'a> KeyChange<'a> {
     }
 }
 
-/// Where a key's version at the compaction revision is stored. A read view cannot skip through the versions of a key, so a search
-/// would take one step for each later change.
+/// Where a key's version at the compaction revision is stored. The cursor remembers this location, because a search in a read
+/// view would take one step for each later change of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
     /// The key has not changed since the compaction. Its bytes are at this position in `HistoryCursor::keys`.
@@ -81,7 +81,7 @@ enum Phase {
 }
 
 impl HistoryCursor {
-    /// The bytes of its index.
+    /// The memory that the cursor's index uses, in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of_val(&self.base_versions[..])
             + size_of_val(self.unsorted.as_slice())
@@ -101,7 +101,8 @@ impl HistoryCursor {
     /// Moves the oldest version from `unsorted` to `base_versions`.
     fn sort_one(&mut self) {
         let Some(Reverse((revision, _, location))) = self.unsorted.pop() else { return };
-        // Feature level 1 stored no sub-revisions, but no two changes in etcd's file may have the same position.
+        // Keep the (revision, sub-revision) pairs strictly increasing, because etcd's data file needs a unique pair for each
+        // change. Versions from feature level 1 have no sub-revisions and could otherwise collide.
         let min_revision = self.base_versions.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
         self.base_versions.push((revision.max(min_revision), location));
     }

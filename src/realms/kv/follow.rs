@@ -23,7 +23,8 @@ pub fn put_change(change: &KeyChange<'_>, out: &mut Vec<u8>) {
     Record { mod_revision: change.revision.0, version, ..change.record }.write(true, out);
 }
 
-/// Parses all changes first, so that a malformed command changes nothing.
+/// Decodes the changes that `put_change` wrote. Callers decode all changes before they apply any, so that a malformed command
+/// changes nothing.
 pub(super) fn parse_changes(mut bytes: &[u8]) -> Result<Vec<KeyChange<'_>>, Status> {
     let mut changes = Vec::new();
     while let Some((sub_revision, rest)) = bytes.split_first_chunk() {
@@ -117,7 +118,7 @@ impl Kv {
         execution.sub_revision = self.move_state.partial_changes;
         if execution.sub_revision > 0 && self.watch_detail.get() != WatchDetail::Off {
             super::write::begin_group(&mut execution, effects);
-            execution.events_omitted = true; // The first events of this revision were not kept.
+            execution.events_omitted = true; // An earlier command began this revision, and its events were not kept.
         }
         for change in &changes {
             let (KeyChange { revision: (revision, sub_revision), .. }, record) = (*change, change.record);

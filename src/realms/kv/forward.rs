@@ -45,7 +45,8 @@ impl Kv {
         reply::finish(out, start, Status::Moved, 0, self.store.revision);
     }
 
-    /// Rejects a command that consists of one operation.
+    /// Rejects a command that consists of one operation. If the status is `Moved` and the command has no session, the reply
+    /// repeats the request so that the door can forward it.
     pub(super) fn reject_command(&self, command: &Command<'_>, status: Status, effects: &mut Effects) {
         let envelope = &command.envelope;
         match status == Status::Moved && envelope.session == 0 && effects.needs_reply() {

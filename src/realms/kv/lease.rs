@@ -116,7 +116,7 @@ impl Kv {
 
     fn start_timer(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
         if !self.timers.renew(lease, now) {
-            self.timers.set(lease, ttl_nanos(ttl_s), now); // An expiry was proposed, but will have no effect.
+            self.timers.set(lease, ttl_nanos(ttl_s), now); // An expiry was proposed, but this renewal voids it.
         }
     }
 
@@ -129,7 +129,7 @@ impl Kv {
             return Progress::Done;
         };
         if !self.can_expire_leases() {
-            // The timer restarts when this cluster becomes the primary.
+            // Only the primary of a move expires leases. The timer restarts when this cluster becomes the primary.
             reply::write_status(&mut effects.reply, Status::Moved, self.store.revision);
             return Progress::Done;
         }

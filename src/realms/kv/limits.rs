@@ -27,7 +27,8 @@ impl Store {
         self.tables[KEYS].should_pause()
     }
 
-    /// Whether a scan stops with `remaining` of its `initial_budget` visits. Blocking reads never stop it before its first record.
+    /// Whether a scan must stop for this turn: it has no visits `remaining`, or `should_pause` is true. A scan pauses only after
+    /// it has used some of its `initial_budget`, so that it always makes progress.
     #[inline]
     pub fn should_yield(&self, remaining: usize, initial_budget: usize) -> bool {
         remaining == 0 || remaining < initial_budget && self.should_pause()
@@ -35,8 +36,8 @@ impl Store {
 }
 
 impl Kv {
-    /// The number of records that a range read may visit. It depends only on the replicated state, as exactly-once replies
-    /// require.
+    /// The number of records that a range read may visit. This cost can truncate a reply, and exactly-once replies must be equal
+    /// on all members, so it depends only on the replicated state.
     pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
         let total = count_records(&self.store.tables[KEYS], bounds);

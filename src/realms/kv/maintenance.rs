@@ -118,7 +118,7 @@ impl Maintenance {
         self.alarms.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// Returns false if the kind is unknown or there are too many alarms.
+    /// Activates an alarm. Returns false if the kind is unknown or there are too many alarms.
     fn raise_alarm(&mut self, alarm: Alarm) -> bool {
         let is_known = matches!(alarm.kind, alarm::NO_SPACE | alarm::CORRUPT);
         match self.alarms.binary_search(&alarm) {
@@ -235,7 +235,8 @@ impl Kv {
         if is_full && self.maintenance.raise_alarm(Alarm { kind: alarm::NO_SPACE, member }) {
             self.store_maintenance();
         }
-        // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them.
+        // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them,
+        // so a fully compacted store must accept the write.
         let can_shrink = self.store.compacted < self.store.revision || self.level < CHECKPOINT_LEVEL;
         let is_over_budget = retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {

@@ -30,7 +30,7 @@ pub enum OpResult {
         records: Vec<Rc<ModelRecord>>,
         is_complete: bool,
     },
-    /// `is_complete` is false if the reply was truncated at its size limit.
+    /// The result of a range read. `is_complete` is false if the reply was truncated at its size limit.
     Range {
         count: u64,
         records: Vec<Rc<ModelRecord>>,

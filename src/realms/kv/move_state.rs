@@ -64,10 +64,11 @@ pub struct MoveState {
     pub switch_revision: u64,
     /// The number of changes of the next revision that have been applied but are not yet visible to readers.
     pub partial_changes: u32,
-    /// If this cluster is the primary, true means that only the mover can write to the source, even without the fence. If this
-    /// cluster follows, true means that the seal may be partly installed and must be removed.
+    /// Whether the source is sealed, which means that only the mover can write to it. While this cluster is the primary, true
+    /// means that the seal is complete and works without the fence. While this cluster follows, true means that the seal may be
+    /// partly installed and must be removed.
     pub is_sealed: bool,
-    /// The seal's password. Empty if the source already uses authentication.
+    /// The password with which the mover accesses the sealed source. Empty if the source already uses authentication.
     pub password: String,
     /// Whether sealing created the user `root` on the source.
     pub created_root: bool,
@@ -120,7 +121,8 @@ pub enum MoveOp {
         revision: u64,
         compacted: u64,
     },
-    /// Applies the changes that follow the position `after`. Afterwards the revision is `complete_revision`.
+    /// Applies the source's changes that follow `after`, which is a revision and a count of `partial_changes`. Afterwards the
+    /// revision is `complete_revision`.
     Follow {
         after: (u64, u32),
         changes: Vec<u8>,
@@ -135,7 +137,7 @@ pub enum MoveOp {
     Compact {
         revision: u64,
     },
-    /// Records the seal before the mover begins to install it on the source.
+    /// Records the seal (see `MoveState::is_sealed`) before the mover begins to install it on the source.
     Prepare {
         password: String,
         creates_root: bool,
@@ -295,8 +297,8 @@ impl Kv {
         reply::finish(out, start, result.err().unwrap_or(Status::Ok), result.unwrap_or(0), self.store.revision);
     }
 
-    /// Returns the flags of the reply. Fails with `Stale` if the command is invalid in the current phase or at the current
-    /// revision.
+    /// Executes a `MoveOp` and returns the flags of the reply. Fails with `Stale` if the command is invalid in the current phase
+    /// or at the current revision.
     fn execute_move(&mut self, ctx: &ApplyContext, command: MoveOp, effects: &mut Effects) -> Result<u16, Status> {
         use Phase::{Fencing, Following, Leading, Loading, Returning};
         let is_unused = self.store.revision == 1 && !self.auth.is_enabled();

@@ -129,7 +129,7 @@ pub(super) struct LeaseChecks {
 
 impl LeaseChecks {
     fn add(&mut self, lease: u64) {
-        // Most transactions use the same lease in all their steps.
+        // Skip consecutive duplicates, because most transactions use the same lease in all their steps.
         if lease != 0 && (self.pending.last() != Some(&lease) || planted::is(Bug::LeaseCheckPerPut)) {
             self.pending.push(lease);
         }
@@ -264,7 +264,8 @@ impl Kv {
         Ok(Progress::Pending)
     }
 
-    /// Listing leases requires read permission for all their keys. Each page of the list is checked separately.
+    /// Whether the user may list the page of leases that follows `after`. That requires read permission for all keys of those
+    /// leases.
     fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visited: &mut usize) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));

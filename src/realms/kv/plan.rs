@@ -1,7 +1,7 @@
 //! Evaluates the compares of a transaction and plans its steps.
 //!
-//! This takes one turn, unless it reads much from the disk. It then pauses, and the next turn repeats it with the results that it
-//! has saved. No command runs in between, so the plan does not depend on the pauses.
+//! Planning takes one turn, unless it reads much from the disk. In that case it pauses, and the next turn plans again and reuses
+//! the saved results. No command runs in between, so the plan does not depend on the pauses.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -25,12 +25,13 @@ pub(super) struct PlanState {
     /// The results of the finished compares, in the order of their evaluation.
     results: Vec<bool>,
     visited_count: usize,
-    /// The key at which the next compare continues, and whether it has found any key.
+    /// The key at which a paused compare resumes, and whether that compare has found any key so far.
     resume_point: Option<(Vec<u8>, bool)>,
 }
 
 impl Kv {
-    /// Admits a transaction and fills `plan`. The plan stays empty unless the result is `Done`.
+    /// Checks a transaction with `admit` and fills `plan` with the steps to execute. The plan stays empty unless the result is
+    /// `Done`.
     pub(super) fn plan_txn(
         &mut self,
         op: &ArchivedOp,
@@ -122,7 +123,7 @@ impl Kv {
         Ok(Progress::Done)
     }
 
-    /// Returns `None` if the compare continues in the next turn.
+    /// Returns whether a compare holds, or `None` if its evaluation continues in the next turn.
     fn evaluate_compare(&mut self, compare: &ArchivedCompare) -> Result<Option<bool>, Status> {
         if self.store.should_pause() {
             return Ok(None);

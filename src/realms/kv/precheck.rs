@@ -9,11 +9,12 @@ use super::{Kv, VISITS_PER_TURN};
 use crate::precheck::PrecheckResult;
 use crate::{QueryBudget, Status, reply};
 
-/// The cost of verifying a token, in visits.
+/// The cost of verifying a token, expressed as a number of visited records.
 const LOOKUP_COST: usize = 16;
 
 impl Kv {
-    /// A `WRITE` without a payload only needs a valid user. The payload of a `RENEW` is one lease.
+    /// Checks the permissions of a command. A `WRITE` without a payload only needs a valid user. The payload of a `RENEW` is one
+    /// lease id.
     pub(crate) fn precheck<'a>(
         &self,
         command: &Command<'_>,
@@ -22,7 +23,8 @@ impl Kv {
     ) -> Result<PrecheckResult<'a>, Status> {
         let (user, payload) = (command.envelope.principal, command.payload);
         let mut budget = VISITS_PER_TURN;
-        // If the visits run out, apply checks the remaining leases. That happens only to users with write permissions.
+        // If `budget` runs out, the precheck passes, and the apply stage checks the remaining leases. Only users with write
+        // permissions can exhaust the budget.
         let result = match command.envelope.kind {
             ops::AUTH => {
                 let auth_op = AuthOp::decode(payload).ok_or(Status::Malformed)?;

@@ -159,7 +159,7 @@ impl Kv {
     }
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        // A permission check may look at the keys of a lease.
+        // With authentication the prefetch is never exact, because a permission check may read the keys of a lease.
         let mut prefetcher = Prefetcher {
             kv: self,
             prefetcher: self.store.tables[KEYS].prefetcher(prefetch),

@@ -39,7 +39,7 @@ impl ReadView {
         self.store.compacted
     }
 
-    /// How many keys one slice of a scan should visit, up to `max`. Each may have to be read from disk.
+    /// How many keys one slice of a scan should visit, up to `max`. The limit accounts for keys that must be read from disk.
     pub fn visit_budget(&self, max: usize) -> usize {
         self.store.tables[KEYS].visit_limit(max)
     }

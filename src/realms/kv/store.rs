@@ -410,8 +410,8 @@ impl Store {
         }
     }
 
-    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited version decrements `visits`. If they
-    /// run out, or the scan `should_yield` earlier, returns the key at which to continue.
+    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited version decrements `visits`. If
+    /// `visits` reaches 0 or `should_yield` stops the scan earlier, returns the key at which to continue.
     pub fn scan(
         &self,
         range: (&[u8], &[u8]),
@@ -565,9 +565,10 @@ impl Store {
         self.deleted.len() + self.live_keys == self.tables[KEYS].len()
     }
 
-    /// Frees the oldest changes below `below_revision`, and returns true if none remain. Stops after `deletions` deletions.
-    /// `weight` other changes count as one deletion, because they need no key lookup. Progress must not depend on which blocks
-    /// can be skipped, because a replica that has loaded the history from a snapshot reads blocks that other replicas skip.
+    /// Frees the oldest changes below `below_revision`, and returns true if none remain. One call frees at most `deletions`
+    /// deletions. Other changes need no key lookup, so `weight` of them count as one deletion. Skipped history blocks cost the
+    /// same as those that are read. Otherwise replicas would diverge, because one that has loaded the history from a snapshot
+    /// reads blocks that the others skip.
     pub fn free_history(&mut self, deletions: usize, weight: u64, below_revision: u64) -> bool {
         let revision_limit = if planted::is(Bug::FreeReadable) { self.revision } else { below_revision };
         let (mut remaining, mut is_done) = (deletions as u64 * weight, false);

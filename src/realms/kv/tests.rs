@@ -147,7 +147,7 @@ fn realm_matches_model() {
             let (out, reply_revision) = decode_result(&op, &effects.reply);
             assert_eq!(out, expected, "seed {seed}, step {step}: {op:?}");
             assert_eq!((kv.revision(), reply_revision), (model.revision, model.revision), "seed {seed}, {op:?}");
-            // Watchers receive exactly the changes.
+            // The events for watchers must equal the changes that the model has recorded.
             let (events, previous_versions) = decode_events(&effects.changes);
             assert_eq!(
                 sort_by_revision(events.clone()),
@@ -396,7 +396,7 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
         });
         let revision = kv.revision();
         apply(&mut kv, &Op::Compact { revision });
-        // A reloaded replica does not know which blocks it could skip.
+        // A reloaded replica does not know which history blocks it could skip. It must still free the same changes in each step.
         let mut replica = reload(&mut kv);
         let mut steps = 0;
         while kv.is_freeing {

@@ -1,7 +1,7 @@
 //! Executes write operations. Each has one revision and may take several turns.
 //!
-//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when a turn's visits run out.
-//! Readers do not see partial results, because the store's revision advances only at the end.
+//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when the turn has visited its
+//! maximum number of records. Readers do not see partial results, because the store's revision advances only at the end.
 
 use std::ops::Bound;
 
@@ -205,7 +205,7 @@ impl Kv {
         Progress::Done
     }
 
-    /// Converts the bytes copied since the last call into visits.
+    /// Returns the cost of the bytes copied since the last call, expressed as a number of visited records.
     pub(super) fn take_copy_cost(&mut self) -> usize {
         std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
     }
@@ -459,8 +459,8 @@ impl Kv {
         });
         let from = scan.next_key.take();
         let Some(builder) = &mut scan.builder else { unreachable!("a range's sweep gathers") };
-        // Sorting can make a truncated reply small enough to become replicated state, so older feature levels must keep their
-        // original limit.
+        // Older feature levels must keep their original limit, or replicas could diverge. Sorting can shrink a truncated reply
+        // enough that it is stored as an exactly-once result, which is replicated state.
         builder.len_limit = match self.level >= crate::machine::LIMITS_LEVEL {
             true => REPLY_BYTES_MAX.saturating_sub(exec.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),

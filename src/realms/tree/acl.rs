@@ -273,7 +273,7 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
     match scheme {
         b"world" => id == b"anyone",
         b"digest" => {
-            // Exactly two parts, ignoring trailing colons.
+            // A digest id must have exactly two colon-separated parts, ignoring trailing colons.
             let end = id.iter().rposition(|&b| b != b':').map_or(0, |index| index + 1);
             id[..end].iter().filter(|&&b| b == b':').count() == 1
         }

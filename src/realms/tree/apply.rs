@@ -16,7 +16,8 @@ use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota, work};
 use crate::{ApplyContext, Effects, Progress};
 
-/// Scanning this many bytes of an ACL costs one visit. An `ip` entry has about 20 bytes.
+/// Scanning this many bytes of an ACL costs as much of the turn's budget as visiting one record. An `ip` entry has about 20
+/// bytes.
 pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
 
 /// The key of the secret for session passwords in `table::META`.
@@ -244,8 +245,8 @@ impl Tree {
         }
     }
 
-    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged. Only the deletion of a subtree may
-    /// return `None`: call it again in the next turn, with the same `deletion`.
+    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged. Returns `None` if the deletion of a
+    /// subtree is unfinished. The caller must then call again in the next turn, with the same `deletion`.
     pub fn apply_write(
         &mut self,
         request: &RequestContext<'_>,
@@ -293,7 +294,7 @@ impl Tree {
         self.store.node(path).map(|node| node.meta()).ok_or(code::NO_NODE)
     }
 
-    /// Runs the checks of a delete up to that of its permission. Returns the path and the parent.
+    /// Validates the path of a delete and checks the permission on the parent. Returns the path and the parent's metadata.
     #[inline]
     pub(super) fn check_delete<'a>(
         &self,

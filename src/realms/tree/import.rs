@@ -40,7 +40,7 @@ impl ImportError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     pub data: Option<Vec<u8>>,
-    /// Many znodes may share one large ACL.
+    /// The encoded ACL. It is reference-counted, because many znodes may share one large ACL.
     pub acl: Rc<[u8]>,
     pub czxid: i64,
     pub mzxid: i64,
@@ -106,7 +106,7 @@ pub fn ephemeral_owner(kind: NodeKind) -> i64 {
     }
 }
 
-/// The log calls the root "/", and a snapshot calls it "".
+/// Converts a path from the log to a key of `ImportState::nodes`. The log calls the root "/", and a snapshot calls it "".
 fn key_of(path: &[u8]) -> &[u8] {
     if path == b"/" { b"" } else { path }
 }
@@ -218,7 +218,7 @@ impl ImportState {
         self.insert(path, node);
     }
 
-    /// Returns the znode that had this path before.
+    /// Inserts a znode and records its owner. Returns the znode that had this path before.
     fn insert(&mut self, path: &[u8], node: Node) -> Option<Node> {
         if node.owner != 0 {
             self.ephemerals.entry(node.owner).or_default().insert(path.to_vec());
@@ -355,7 +355,7 @@ impl Default for Adler32 {
 
 impl Adler32 {
     pub fn update(&mut self, bytes: &[u8]) {
-        // The sums cannot overflow within 5552 bytes.
+        // The sums cannot overflow within 5552 bytes, so one modulo per chunk is enough.
         for part in bytes.chunks(5552) {
             for &byte in part {
                 self.low += u32::from(byte);

@@ -56,7 +56,7 @@ pub(super) fn try_remove_result<T>(delete: Result<T, i32>) -> Result<(), i32> {
     }
 }
 
-/// Compares the fields of `expected` that are not -1.
+/// Fails with `BAD_VERSION` unless `actual` matches every field of `expected` that is not -1.
 pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
     let fields = |stat: &Stat| {
         let i64_fields = [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime, stat.ephemeral_owner];

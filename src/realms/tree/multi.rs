@@ -71,7 +71,7 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let Ok(MultiOp::Change(change)) = part else { unreachable!("checked when it began") };
             if matches!(change, Change::DeleteTree(..)) {
-                // The last part is never rolled back.
+                // No later part can fail and roll back the last part, so a deletion there needs no cost limit.
                 multi.deletion.is_last = MultiOps::new(parts.rest()).next().is_none();
                 multi.deletion.is_limited = is_limited && !multi.deletion.is_last;
             }
@@ -134,7 +134,8 @@ pub(super) fn write_failed(count: i32, failed_index: i32, err: i32, path: &[u8],
     }
 }
 
-/// The type code of a successful result. Every create except the plain one returns a Stat.
+/// The opcode with which a multi's reply reports a successful change. Creates report `CREATE2`, which includes a Stat, except for
+/// a plain `create` and `createIfNotExists`.
 pub fn result_opcode(change: &Change<'_>) -> i32 {
     match change {
         // A plain `create` with container or TTL flags responds like `createContainer` or `createTTL`.

@@ -102,8 +102,8 @@ pub mod kind {
 /// Error codes of the protocol.
 pub mod code {
     pub const OK: i32 = 0;
-    /// Also reports a full disk, which has no code of its own. All clients know this code, and none retries it automatically.
-    /// kazoo and old Java clients disconnect on codes that they do not know, such as `QUOTA_EXCEEDED`.
+    /// A general server error. It also reports a full disk, which has no code of its own. All clients know this code, and none
+    /// retries it automatically. kazoo and old Java clients disconnect on codes that they do not know, such as `QUOTA_EXCEEDED`.
     pub const SYSTEM_ERROR: i32 = -1;
     pub const RUNTIME_INCONSISTENCY: i32 = -2;
     pub const MARSHALLING_ERROR: i32 = -5;

@@ -42,7 +42,7 @@ pub fn descendant_prefixes(path: &[u8]) -> Vec<Vec<u8>> {
     if is_root(path) { vec![Vec::new()] } else { vec![children_prefix(path), [path, b"/"].concat()] }
 }
 
-/// ZooKeeper accepts both "" and "/" for the root.
+/// Whether a path names the root. ZooKeeper accepts both "" and "/".
 pub fn is_root(path: &[u8]) -> bool {
     path.is_empty() || path == b"/"
 }
@@ -72,7 +72,8 @@ fn is_valid_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
 }
 
-/// ZooKeeper checks UTF-16 code units, so it rejects every character that needs a surrogate pair.
+/// Whether a path may contain this character. ZooKeeper checks UTF-16 code units, so it also rejects every character that needs a
+/// surrogate pair.
 fn is_allowed_char(c: char) -> bool {
     !matches!(c as u32, 0..=0x1f | 0x7f..=0x9f | 0xd800..=0xf8ff | 0xfff0..)
 }

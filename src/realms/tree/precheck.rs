@@ -1,5 +1,6 @@
-//! Evaluates a client's write on the current state, until it passes the permission check for a change. Only such a write has to be
-//! logged. Any other write fails or changes nothing, and the precheck returns the reply that apply would give.
+//! Decides whether a client's write has to be logged. The precheck evaluates the write on the current state, and stops at the
+//! first change that the client has permission to make. Only a write with such a change is logged. Any other write fails or
+//! changes nothing, and the precheck returns the reply that the apply stage would give.
 
 use quorate_base::Nanos;
 
@@ -21,7 +22,7 @@ pub(super) fn decode_record(record: &[u8]) -> Result<(u16, i32, &[u8]), DecodeEr
     Ok((reader.i32()? as u16, reader.i32()?, reader.rest()))
 }
 
-/// The write's reply, or `None` if the write has to be logged.
+/// Decodes the response to a precheck. Returns the write's reply, or `None` if the write has to be logged.
 pub fn decode_reply(response: &[u8]) -> Option<&[u8]> {
     match response.get(8..) {
         Some([0, 0, 0, 0]) => None,
@@ -31,12 +32,13 @@ pub fn decode_reply(response: &[u8]) -> Option<&[u8]> {
 }
 
 impl Tree {
-    /// Whether a znode has an ACL other than the two built-in ones, which treat all clients alike.
+    /// Whether any znode has an ACL other than the two built-in ones, which treat all clients alike.
     pub fn has_acls(&self) -> bool {
         !self.store.tables[table::ACLS].is_empty()
     }
 
-    /// Returns false if it needs another turn.
+    /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be logged. Returns false if it needs
+    /// another turn.
     pub(super) fn precheck(
         &self,
         session: u64,
@@ -67,7 +69,7 @@ impl Tree {
         Ok(true)
     }
 
-    /// `place.bytes` is the work so far.
+    /// Like `precheck`, for a multi. `position.bytes` accumulates the work done so far.
     fn precheck_multi(
         &self,
         request: &RequestContext<'_>,
@@ -121,8 +123,8 @@ impl Tree {
         Ok(true)
     }
 
-    /// Returns true if the client has the permission for a change, and false if the operation succeeds without one. The errors
-    /// and their order are those of `Tree::change`.
+    /// Returns true if the client is permitted to change the tree with this operation, and false if the operation succeeds
+    /// without changing anything. The errors and their order are those of `Tree::apply_write`.
     fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
         let check_permission =
             |path, perms| self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true);

@@ -47,7 +47,8 @@ impl Tree {
             kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
             kind::REAP => return prefetch_with_parent(payload),
             kind if i32::from(kind) == op::MULTI => {
-                // For a later multi in the log this offset is wrong, which only weakens the look-ahead.
+                // Skip the parts that the multi in progress has executed. If `command` is a later multi in the log, this offset
+                // is wrong, but that only makes the prefetch less effective.
                 let done = if let Some(Execution { task: Task::Multi(multi), .. }) = &self.execution {
                     multi.offset
                 } else {

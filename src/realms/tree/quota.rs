@@ -40,7 +40,8 @@ impl QuotaStats {
         usage
     }
 
-    /// Older readers need this exact format: count first, bytes second, and an extra "=" before the hard limits.
+    /// Formats the data of a limits or stats znode. Older readers need this exact format: count first, bytes second, and an extra
+    /// "=" before the hard limits.
     fn encode(&self) -> Vec<u8> {
         let mut text = format!("count={},bytes={}", self.count, self.bytes);
         if self.byte_hard_limit != -1 || self.count_hard_limit != -1 {
@@ -113,7 +114,8 @@ pub struct UsageScan {
     cursor: QueryCursor,
 }
 
-/// Continues the initial count, which must finish before any other change. Returns false if it needs another turn.
+/// Continues the initial count of a new quota's usage, which must finish before any other change. Returns false if it needs
+/// another turn.
 pub fn count_step(store: &mut Store) -> bool {
     let Some(mut scan) = store.usage_scan.take() else { return true };
     let target = target_path(&scan.stats_path, STATS_NODE).expect("only such nodes are counted for");
@@ -149,7 +151,7 @@ fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     let stats_path = node_path(prefix, STATS_NODE);
     let Some(node) = store.node(&stats_path) else { return };
     let mut usage = parse(store, node);
-    // Clients can write any number here. The sums wrap, as in ZooKeeper.
+    // Clients can write any number to the stats znode, so the sums may overflow. They wrap, as in ZooKeeper.
     usage.count = usage.count.wrapping_add(count);
     usage.bytes = usage.bytes.wrapping_add(bytes);
     write_stats(store, &stats_path, &usage);

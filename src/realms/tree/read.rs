@@ -42,7 +42,7 @@ pub mod internal_op {
     pub const PRECHECK: i32 = 1006;
 }
 
-/// The fixed cost of a query, in visits.
+/// The fixed cost of a query, expressed as a number of visited records.
 const QUERY_BASE_VISITS: usize = 2;
 
 /// The maximum size of a response. It is larger than the limits of clients and of a connection's output buffer.

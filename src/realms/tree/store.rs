@@ -50,7 +50,8 @@ pub struct Store {
     acl_ids: BTreeMap<Vec<u8>, u32>,
     /// ACLs whose reference count was 0 at some point during this command.
     unused_acls: Vec<u32>,
-    /// The undo log of the current multi: the previous record of each key that the multi has changed.
+    /// The undo log of the current multi, if any. It holds the previous record of each key that the multi has changed, or `None`
+    /// if the key did not exist.
     undo: Option<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     /// The unfinished usage count of a new quota, if any.
     pub usage_scan: Option<quota::UsageScan>,
@@ -102,7 +103,7 @@ impl Store {
         store.put(b"/", &meta(OPEN_ACL, 1), Some(b""));
         store.put(b"/zookeeper", &meta(OPEN_ACL, 2), Some(b""));
         store.put(b"/zookeeper/quota", &meta(OPEN_ACL, 0), Some(b""));
-        // Stays empty in a cluster of one. Otherwise `kind::CONFIG` fills it.
+        // This znode stays empty in a cluster of one. Otherwise a `kind::CONFIG` command fills it.
         let config = NodeMeta { aversion: -1, ..meta(READ_ONLY_ACL, 0) };
         store.put(b"/zookeeper/config", &config, Some(b""));
         store

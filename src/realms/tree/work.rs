@@ -36,7 +36,7 @@ impl WorkMeter {
         self.read().wrapping_sub(start)
     }
 
-    /// Like `since`, converted to visits, the unit of a query's budget.
+    /// Returns the work since the reading `start` in visits, the unit of a query's budget. One visit equals 1,024 units of work.
     pub fn visits_since(&self, start: u64) -> usize {
         (self.read().saturating_sub(start) >> 10) as usize
     }

@@ -57,7 +57,8 @@ struct Mutation {
     node: Option<(Vec<u8>, u64)>,
     /// The expiry of the replaced node.
     old_expires_at: u64,
-    /// `Some` notifies watchers. `Some(true)` means that a directory was deleted, which affects watchers below it too.
+    /// `None` if watchers are not notified, as for a TTL refresh. `Some(true)` if a directory was deleted, which also affects the
+    /// watchers below it. Otherwise `Some(false)`.
     notify: Option<bool>,
 }
 

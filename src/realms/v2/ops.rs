@@ -15,7 +15,8 @@ pub mod kind {
 
 pub mod reply_flag {
     pub const ERROR: u16 = 1;
-    /// The result has a node with a TTL. Retry with `flag::AFTER_CLOCK` after a `kind::CLOCK`.
+    /// The result contains a node with a TTL, so the realm needs the current time. The door must submit a `kind::CLOCK` command
+    /// and repeat the query with `flag::AFTER_CLOCK`.
     pub const NEEDS_CLOCK: u16 = 2;
 }
 
@@ -282,7 +283,7 @@ pub fn strip_ancestor<'a>(path: &'a [u8], ancestor: &[u8]) -> Option<&'a [u8]> {
     path.strip_prefix(ancestor).filter(|rest| rest.first() == Some(&b'/'))
 }
 
-/// Names that start with `_` are hidden from listings and from watchers of their ancestors.
+/// Whether any name in `path` starts with `_`. Such nodes are hidden from listings and from watchers of their ancestors.
 pub fn is_hidden(path: &[u8]) -> bool {
     path.windows(2).any(|pair| pair == b"/_")
 }

@@ -75,7 +75,8 @@ impl V2 {
                 write_error(out, &(ops::code::INTERNAL, reason.into()), self.index);
                 return Progress::Done;
             }
-            // Descend only into visible nodes of a recursive query.
+            // Descend only into visible nodes of a recursive query. Every key ends with a 0 byte, so changing that byte to 1
+            // skips the node's descendants.
             if is_hidden || query.flags & flag::RECURSIVE == 0 {
                 key.pop();
                 key.push(1);

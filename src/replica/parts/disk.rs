@@ -124,7 +124,8 @@ impl SuperblockState {
 pub struct SpaceState {
     capacity: u64,
     full: bool,
-    /// When the first batch was rejected, and when a snapshot was last requested instead.
+    /// When the full log first rejected a batch, and when this node last requested a snapshot to replace the log. `None` while no
+    /// batch is being rejected.
     rejecting_since: Option<(Nanos, Nanos)>,
 }
 

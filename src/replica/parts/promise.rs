@@ -21,8 +21,8 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// `last_epoch` is the epoch of the last batch in the log. A batch can reach the disk before the promise of its epoch does,
-    /// so it counts as a promise.
+    /// Restores the promise from the superblock's values. `last_epoch` is the epoch of the last batch in the log. A batch can
+    /// reach the disk before the promise of its epoch does, so `last_epoch` counts as promised too.
     pub fn recover(promised: Epoch, vote: Option<MemberId>, last_epoch: Epoch) -> Promise {
         Promise {
             epoch: promised.max(last_epoch),

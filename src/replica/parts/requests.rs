@@ -40,7 +40,7 @@ impl BatchRequests {
     pub fn push(&mut self, from: NodeId, index: Index) {
         self.0.retain(|request| *request != (from, index));
         if self.0.len() == BATCH_REQUESTS_MAX {
-            self.0.remove(0); // That peer will retry.
+            self.0.remove(0); // Drop the oldest request. Its sender will retry.
         }
         self.0.push((from, index));
     }

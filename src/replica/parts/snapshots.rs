@@ -20,7 +20,7 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// `stateless` is true if the snapshot at `base` is damaged.
+    /// The snapshots at startup. `stateless` is true if the snapshot at `base` is damaged.
     pub fn recover(base: Base, stateless: bool, leftovers: Vec<Index>) -> Snapshots {
         let verified = if base.index.0 > 0 && !stateless { vec![base] } else { Vec::new() };
         Snapshots { verified, leftovers, stateless, ..Snapshots::default() }
@@ -153,8 +153,8 @@ pub struct Retention {
     min_match: Index,
     /// On the leader: the oldest snapshot that a follower is fetching.
     snapshot_in_transfer: Option<Index>,
-    /// The lowest indexes from which disk space allows retaining the log, for a lagging member and for a member that fetches a
-    /// snapshot.
+    /// How far back disk space allows the log to be retained. `lag_floor` is the lowest index kept for a lagging member, and
+    /// `fetch_floor` the lowest for a member that fetches a snapshot.
     lag_floor: Index,
     fetch_floor: Index,
 }

@@ -214,7 +214,7 @@ fn a_forged_configuration_gives_no_access_to_the_log() {
     }
 }
 
-/// As leader, the outsider could append a configuration that makes it a member.
+/// An outsider must never be accepted as leader, because it could then append a configuration that makes it a member.
 #[test]
 fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
     let mut cluster = cluster_with_keys();
@@ -277,7 +277,8 @@ fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
     assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
 }
 
-/// Release 0.3.0 confirms nothing, so a rolling upgrade would otherwise stall.
+/// Release 0.3.0 cannot confirm a new member. While a voter runs it, nodes accept a new member's own claim, or a rolling upgrade
+/// would stall.
 #[test]
 fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
     for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {

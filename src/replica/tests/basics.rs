@@ -275,7 +275,7 @@ fn a_batch_lost_after_verification_is_requested_again() {
     node.on_damage(Nanos(2), Index(5));
     assert_eq!(node.log().first_unknown(), None, "that was before the repair");
     node.on_repaired(Nanos(3), Index(5));
-    node.options.cache_bytes = 0; // While the batch is cached, it is simply written again.
+    node.options.cache_bytes = 0; // Empty the cache, or the node would repair the batch from memory.
     node.evict(Index(8));
     node.on_damage(Nanos(4), Index(5));
     assert_eq!(node.log().first_unknown(), Some(Index(5)));

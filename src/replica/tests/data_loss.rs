@@ -58,7 +58,7 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     receiver.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes });
 }
 
-/// Seed 52003770: the lost batch had added a member, and the node went on without it.
+/// Seed 52003770: a node moved its base past a lost batch that had added a member, and so never learnt of that member.
 #[test]
 fn possible_lost_config_change_blocks_rebase() {
     let with_snapshot = |lost_headers: &[u64], lost_bodies: &[u64]| {
@@ -263,7 +263,7 @@ fn election_deadlock_is_reported_once() {
         "{:?}",
         cluster.log_lines
     );
-    // The disk works again.
+    // Reconnect node 3 and give node 2 its state back, which ends the deadlock.
     cluster.isolated.clear();
     cluster.nodes[1].snapshots.on_state_installed();
     cluster.run(20_000);

@@ -41,8 +41,8 @@ fn a_leader_reads_locally_until_its_lease_expires() {
     assert!(!cluster.serves_read_locally(leader, 3));
 }
 
-/// Otherwise a leader that was paused between reading the clock and the socket could serve reads that arrived after its lease had
-/// expired.
+/// The leader must check its lease against a time read after the request arrived. Otherwise a leader that was paused between
+/// reading the clock and the socket could serve reads that arrived after its lease had expired.
 #[test]
 fn a_read_waits_for_a_fresh_clock_reading() {
     let (mut cluster, leader, _) = Cluster::with_lease();

@@ -76,7 +76,7 @@ fn slot_is_repaired_from_single_intact_copy() {
     }
 }
 
-/// The missing voter may have an intact copy.
+/// A torn slot must stay while a voter is unreachable, because that voter may have an intact copy.
 #[test]
 fn nothing_is_truncated_before_every_voter_has_responded() {
     let mut cluster = cluster_after_power_loss([TORN, TORN, INTACT]);
@@ -227,7 +227,8 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
     }
 }
 
-/// Nodes 1 and 3 may have committed a batch that differs from the copy on node 2.
+/// Node 1 must not adopt node 2's copy while node 3 reports its own as damaged. Nodes 1 and 3 may have committed a different
+/// batch.
 #[test]
 fn unverified_copy_is_rejected_if_a_voter_reports_damage() {
     let (mut node, epoch) = candidate(3, true, None);

@@ -29,7 +29,7 @@ impl Backend {
     }
 
     /// Whether TLS or a shared secret authenticates callers on the peer port. Unauthenticated callers may not send commands or
-    /// list sessions. Only matters until the membership records the directory keys.
+    /// list sessions. This matters only until the membership records each member's key, which then authenticates the caller.
     pub fn authenticates_peers(&self) -> bool {
         let is_tls = self.peer_client.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
         is_tls || self.peer_client.secrets.is_some()

@@ -44,7 +44,7 @@ files! {
     "/board/steps.js" "steps.js" "text/javascript; charset=utf-8";
 }
 
-/// `path` must not end with a `/`.
+/// Whether the dashboard has a file at `path`. The caller must strip any trailing `/`.
 pub fn has_file(path: &str) -> bool {
     FILES.iter().any(|file| file.path == path)
 }

@@ -20,7 +20,8 @@ type Column = [u32; ROWS];
 #[derive(Default)]
 pub struct Heatmap {
     columns: VecDeque<Column>,
-    /// The index of the newest column, counted from the Unix epoch so that the columns of all nodes align.
+    /// The number of the newest column, which is its Unix time divided by `COLUMN_SECS`. The columns of all nodes therefore
+    /// align.
     newest_column: u64,
 }
 

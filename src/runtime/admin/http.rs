@@ -100,7 +100,7 @@ pub fn file_head(length: u64) -> String {
 pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply> {
     let too_large = || Reply::error(413, format!("a request may have at most {max} bytes"));
     let (mut rest, mut headers) = (input, EMPTY_HEADERS);
-    // No route uses a body, so `100 Continue` is discarded.
+    // Discard any `100 Continue` that the parser writes to the last argument, because no route reads a body.
     let (head, body_len) = match take_head(&mut rest, &mut headers, &mut Vec::new()) {
         (ParseResult::Complete(head), Some(body_len)) if body_len <= max as u64 => (head, body_len as usize),
         (ParseResult::Complete(_), None) => {
@@ -150,7 +150,7 @@ pub fn readyz(status: Result<Status, String>) -> Reply {
         (Some(reason), _) => Reply::text(503, format!("halted: {reason}\n")),
         _ if status.removed => Reply::text(503, "this node has been removed from the cluster: stop it\n"),
         (None, None) => Reply::text(503, status.election_deadlock.unwrap_or("no leader".into()) + "\n"),
-        // The ZooKeeper door rejects clients in this state.
+        // Report not ready, because the ZooKeeper door rejects clients in this state.
         (None, Some(leader)) if !status.serving => {
             Reply::text(503, format!("node {leader} leads, but no quorum has confirmed it yet\n"))
         }

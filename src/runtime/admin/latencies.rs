@@ -43,7 +43,7 @@ impl LatencyTracker {
         LatencyTracker { source, last_count: 0, previous: None, recent: VecDeque::new(), heatmap: Heatmap::default() }
     }
 
-    /// Returns the number of operations since the last call.
+    /// Adds the operations since the last call to the window and the heatmap, and returns their number.
     fn sample(&mut self, wall_s: u64) -> u64 {
         let count = self.record_delta();
         self.heatmap.add(wall_s, self.recent.back().map_or(&[], |samples| samples));

@@ -26,7 +26,8 @@ impl Backend {
         }
     }
 
-    /// Returns the sampled mismatches and the seal's password. They are replicated, so any node can serve them.
+    /// Returns the sampled reads that differed from etcd's, and the password with which the mover locks other clients out of
+    /// etcd. Both are replicated, so any node can serve them.
     pub fn move_data(&self) -> Reply {
         self.mover
             .as_ref()

@@ -18,7 +18,7 @@ pub async fn notify_when_ready(server: &Server) {
     while !server.is_ready().await {
         time::sleep(POLL_INTERVAL).await;
     }
-    // Existing tools wait for this exact line from etcd.
+    // Keep this wording. etcd logs the same line, and existing tools wait for it.
     tracing::info!("ready to serve client requests");
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         let result = parse_socket_address(socket.as_encoded_bytes())
@@ -37,7 +37,7 @@ pub async fn exit_when_removed(server: &Server) {
     time::sleep(SECOND).await;
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
     tracing::warn!("data-dir used by this member must be removed");
-    // SAFETY: the signal goes to this process, which stops as if an operator had sent it.
+    // SAFETY: `kill` takes no pointers. The signal goes to this process, which stops as if an operator had sent it.
     unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
 }
 

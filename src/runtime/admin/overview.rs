@@ -150,7 +150,7 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
         Role::Voter => "follower",
     };
     let trackers = report["paces"]["doors"].as_array().into_iter().flatten();
-    let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker)); // An empty sum would be -0.
+    let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker)); // `sum` would give -0.0 for an empty list.
     json!({
         "id": id.0,
         "role": role,

@@ -14,7 +14,8 @@ use crate::clock;
 use crate::keys::KeyRing;
 use crate::peer_query::{QueryTarget, query_peer};
 
-/// The timeout for each step of a status query, which open dashboards repeat. A slower member is shown as unreachable.
+/// The timeout for each step of a status query. It is short because open dashboards repeat the query. A slower member is shown as
+/// unreachable.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]
@@ -56,7 +57,7 @@ impl PeerClient {
         let address = addresses.next().ok_or_else(|| io::Error::other("its host name does not resolve"))?;
         let keys = self.keys.as_ref().map(|keys| keys.current());
         let tls = keys.as_ref().and_then(|keys| keys.outbound.as_ref());
-        // The host name is not checked, because the certificate and the response identify the node.
+        // `host` is a placeholder. The host name is not checked, because the certificate and the response identify the node.
         let (secrets, key) = (self.secrets.as_ref(), self.key.as_deref());
         let target = QueryTarget { address, host: "0.0.0.0", tls, secrets, node: member.id, key };
         let sent_ms = clock::wall_ms();

@@ -38,7 +38,7 @@ pub enum Route {
     Terminate(TerminationTarget),
     /// The status of the move.
     Move,
-    /// The sensitive data of the move: sampled mismatches and the seal's password.
+    /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's password for etcd.
     MoveData,
     MoveCommand(quorate_mover::MoveCommand),
     /// A file of the dashboard.
@@ -78,11 +78,11 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /trace", Some(Permission::View), |_, query| {
         Ok(Route::Traces(query_param(query, "of").unwrap_or("slowest").to_owned()))
     }),
-    // The log may contain names of keys and clients.
+    // `View` is not enough, because the log may contain names of keys and clients.
     endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
     endpoint("GET /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Download)),
     endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| Ok(Route::Data(name.into(), query.into()))),
-    // The response contains session ids, and an id can be enough to resume a session.
+    // This needs `ReadAll`, because the response contains session ids, and an id can be enough to resume a session.
     endpoint("GET /connections", Some(Permission::ReadAll), |_, query| {
         let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
         Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))

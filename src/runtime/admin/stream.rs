@@ -80,7 +80,7 @@ async fn read_tls(conn: &mut (ServerConnection, TcpStream)) -> io::Result<bool> 
     let mut ciphertext = vec![0; 16 << 10];
     let count = conn.1.read(&mut ciphertext).await?;
     let mut rest = &ciphertext[..count];
-    // The session consumes no input after close_notify.
+    // Stop when `read_tls` returns 0. After close_notify the session consumes no input, so the loop would never end.
     while !rest.is_empty() && conn.0.read_tls(&mut rest)? > 0 {
         if let Err(error) = conn.0.process_new_packets() {
             flush_tls(conn).await?; // Sends the alert.

@@ -1,8 +1,8 @@
 //! The admin token. A client that presents it proves that it can read the node's data directory.
 //!
-//! Any local process can take the port of a stopped node. So a node draws a new token at each start, and commands never send a
-//! token. They send a *proof*: an HMAC over the node's nonce, the address that they have dialled, and the request. A node accepts
-//! each nonce once, and only with its own address, so an impostor can neither keep a proof nor relay it to another port.
+//! Any local process can take the port of a stopped node. So a node generates a new token at each start, and the CLI never sends
+//! the token itself. It sends a *proof*: an HMAC over the node's nonce, the dialled address, and the request. A node accepts each
+//! nonce once, and only with its own address, so an impostor can neither keep a proof nor relay it to another port.
 
 use std::cell::RefCell;
 use std::fs::OpenOptions;
@@ -46,8 +46,8 @@ pub fn generate() -> String {
     format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
 
-/// Returns the proof for a request such as `GET /log` to the address `dialled`. A token of the form `SECRET@ADDRESS` is for the node
-/// that listens at that address, which differs from the dialled one behind a tunnel.
+/// Returns an HMAC that proves knowledge of `token` for one request, such as `GET /log`. It is valid only at `dialled_addr`. A
+/// token of the form `SECRET@ADDRESS` overrides that address, because behind a tunnel the node listens at a different one.
 pub fn prove(token: &str, dialled_addr: SocketAddr, nonce: u128, request: &str) -> String {
     let with_addr = token.rsplit_once('@').and_then(|(secret, addr)| Some((secret, addr.parse().ok()?)));
     let (secret, addr) = with_addr.unwrap_or((token, dialled_addr));
@@ -108,7 +108,8 @@ impl Token {
         is_valid
     }
 
-    /// The time and its signature. The node thus stores nothing for clients without a token.
+    /// Builds a nonce from `now` and an HMAC of it. The node can verify such a nonce by recomputing it, so it stores nothing for
+    /// clients without a token.
     fn nonce(&self, now: Nanos) -> u128 {
         mac(&self.secret, &format!("nonce {}", now.0)) << 64 | u128::from(now.0)
     }

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// An event loop adds its count to the total when it has changed by this much.
+/// An event loop adds its thread-local count of allocated bytes to `ALLOCATED` once that count has changed by this much.
 const FLUSH_BYTES: i64 = 32 << 10;
 /// The minimum size of a *large* allocation, such as a batch, an extent or a history block.
 const LARGE_ALLOC_BYTES: usize = 32 << 10;
@@ -187,8 +187,8 @@ pub fn configure(compact_threshold: u64, cache_bytes: u64) {
 }
 
 /// Returns the bytes that this process has allocated, or 0 unless `CountingAllocator` is the global allocator. Large allocations
-/// count at their recent peak. Otherwise leaves would fill the budget between two peaks, and evicting them does not shrink the
-/// heap.
+/// count at their recent peak. Otherwise cached table pages (leaves) would fill the budget between two peaks. The next peak would
+/// then exceed the budget, because evicting leaves does not shrink the heap.
 pub fn allocated() -> u64 {
     let [small, large] = ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
     let peak = LARGE_PEAK.load(Ordering::Relaxed);

@@ -71,7 +71,8 @@ fn datagram_responses_return_to_their_sender() {
     }
 }
 
-/// A client treats each address of this host as a different server.
+/// A response must come from the address that the client sent to, because a client treats each address of this host as a
+/// different server.
 #[test]
 fn responses_use_the_destination_address_of_the_request() {
     for runtime in RUNTIMES {

@@ -29,7 +29,8 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
     }
 }
 
-/// The peer's kernel acknowledges data but keeps its receive window closed for longer than the timeout for unacknowledged data.
+/// A peer that stops reading must not count as dead. Its kernel acknowledges data, but keeps the receive window closed for longer
+/// than the timeout for unacknowledged data.
 #[test]
 fn a_peer_that_is_only_slow_keeps_its_link() {
     for runtime in RUNTIMES {

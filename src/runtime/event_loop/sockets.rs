@@ -59,7 +59,7 @@ pub struct Socket {
     /// The buffer being sent. Its first `sent_bytes` bytes have been written.
     pub out: Vec<u8>,
     pub sent_bytes: usize,
-    /// The address of a dial, which the kernel reads.
+    /// The target address of a dial. It is stored here because the kernel reads it through a pointer.
     pub address: Option<Box<RawAddr>>,
 }
 

@@ -1,4 +1,4 @@
-//! `Disk` of the executor.
+//! Implements the `Disk` interface for the glommio executor.
 
 use std::io;
 use std::ops::Range;

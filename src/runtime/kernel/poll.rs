@@ -225,7 +225,7 @@ impl Epoll {
                     let (kind, result) = (RequestKind::Accept, accepted.into_raw_fd());
                     self.completions.push(Completion { kind, slot: listener, result, has_more: true, buffer_id: None });
                 }
-                Err(Errno::AGAIN) => return, // Another loop has taken the connection.
+                Err(Errno::AGAIN) => return, // No connection is left, or another loop has taken it.
                 Err(error) => {
                     let _ = epoll::delete(&self.epoll, fd);
                     return self.complete(RequestKind::Accept, listener, -error.raw_os_error());
@@ -282,7 +282,7 @@ impl Kernel for Epoll {
                 let index = slot as usize;
                 self.listeners.resize(self.listeners.len().max(index + 1), fd);
                 self.listeners[index] = fd;
-                // The kernel wakes only one of the loops that share a listener.
+                // With `EXCLUSIVE`, the kernel wakes only one of the loops that share a listener.
                 let (data, flags) = (encode_tag(RequestKind::Accept, slot), EventFlags::IN | EventFlags::EXCLUSIVE);
                 let result = ioctl_fionbio(listener, true)
                     .and_then(|()| epoll::add(&self.epoll, listener, EventData::new_u64(data), flags));

@@ -18,8 +18,8 @@ use crate::waker::LoopWaker;
 /// The length of the submission queue. A full queue costs an extra system call; a turn over 200 connections fits.
 const SQ_ENTRIES: u32 = 256;
 
-/// The length of the completion queue. On overflow the kernel loses no completions, but allocates memory for each. An event with
-/// thousands of watchers causes thousands of sends, which complete during submission.
+/// The length of the completion queue. It is large because an event with thousands of watchers causes thousands of sends, which
+/// complete during submission. On overflow the kernel loses no completions, but allocates memory for each.
 const CQ_ENTRIES: u32 = 2048;
 
 /// After this time any completion ends the sleep, even that of a short send. This bounds the delay of other events when a send
@@ -172,12 +172,14 @@ impl Kernel for Ring {
         self.wait(1, 0, timeout);
     }
 
-    /// Not waking for the completion of a short send saves one system call and one loop iteration per message. A send that blocks
-    /// because the receiver's buffers are full delays the next event by at most `MIN_WAIT_US`.
+    /// Waits for one completion more than there are short sends, so that those sends alone do not wake the loop. This saves one
+    /// system call and one loop iteration per message. A send that blocks because the receiver's buffers are full delays the next
+    /// event by at most `MIN_WAIT_US`.
     fn park_ignoring_short_sends(&mut self, timeout: Nanos) {
         match self.short_sends {
             0 => self.park(timeout),
-            // Each send that blocks can delay one event, so do not wait for a very large number of sends.
+            // Each send that blocks can delay one event. Park normally if there are very many sends, or if the kernel cannot
+            // bound that delay.
             short_sends if !self.has_min_timeout || short_sends > SQ_ENTRIES as usize => self.park(timeout),
             short_sends => self.wait(1 + short_sends, MIN_WAIT_US, timeout),
         }

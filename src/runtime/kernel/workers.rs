@@ -13,7 +13,8 @@ use rustix::io::{Errno, pread, pwrite, pwritev};
 use super::{Completion, Request, RequestKind};
 use crate::waker::LoopWaker;
 
-/// A snapshot keeps four writes in flight. The remaining threads ensure that log writes do not queue behind them.
+/// The number of disk threads. A snapshot keeps four writes in flight, and the remaining threads ensure that log writes do not
+/// queue behind them.
 const WORKER_COUNT: usize = 8;
 
 pub struct Job {

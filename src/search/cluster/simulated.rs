@@ -35,7 +35,7 @@ const TURN_DURATION: Nanos = Nanos(50_000);
 /// The wall clock at the start.
 pub const WALL_MS: u64 = 1_700_000_000_000;
 
-// `Host` takes plain functions, which cannot borrow from the cluster.
+// This state is thread-local, because `Host` takes plain functions, which cannot borrow from the cluster.
 thread_local! {
     static RANDOM: RefCell<Rng> = RefCell::new(Rng::new(0));
     static FILES: RefCell<Vec<(&'static str, String)>> = const { RefCell::new(Vec::new()) };
@@ -77,7 +77,7 @@ pub struct SimCluster {
     settings: Settings,
     has_movers: bool,
     now: Nanos,
-    /// Ordered by time, then by a serial number.
+    /// The scheduled events, ordered by time and then by a serial number.
     events: BTreeMap<(Nanos, u64), Event>,
     serial: u64,
     net: VirtualNet,

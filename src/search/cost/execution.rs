@@ -32,7 +32,8 @@ pub struct Meter {
     pub limit: Duration,
     /// Whether costs come from counted work instead of CPU time, which makes the search deterministic.
     pub is_repeatable: bool,
-    /// An execution ends at a step that takes longer. The bytes that the step sends and allocates extend this time.
+    /// If set, an execution ends at the first step that takes longer than this. The bytes that the step sends and allocates
+    /// extend this time.
     pub step_timeout: Option<Duration>,
 }
 
@@ -232,7 +233,8 @@ impl<'a> Execution<'a> {
             let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
             let name =
                 client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
-            // Only HTTP/2 can leave several requests on one connection unfinished.
+            // Leave the connection's last request unfinished by dropping its last byte. Only HTTP/2 can leave several requests on
+            // one connection unfinished, and the etcd client does that itself.
             if call.is_unfinished && protocol != Protocol::Etcd && (call.is_spread || index + 1 == repetitions) {
                 bytes.pop();
             }
@@ -255,7 +257,7 @@ impl<'a> Execution<'a> {
                 (true, Protocol::Dns) => events.push(Event::Datagram(bytes.split_off(2))),
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
-            // Reserve half of the budget for the node.
+            // Stop generating requests early enough to leave half of `TIME_BUDGET` for the node.
             let is_last = index + 1 == repetitions || self.elapsed > budget(self.cost.peak) - TIME_BUDGET / 2;
             if is_last || queued_bytes >= QUEUE_BYTES {
                 events.drain(..).for_each(|event| self.play(event));
@@ -287,7 +289,7 @@ impl<'a> Execution<'a> {
         loop {
             self.send(slot, std::mem::take(&mut out));
             let response = self.node.output.remove(&slot).unwrap_or_default();
-            // If the handshake fails, the node ignores the calls that follow.
+            // The error can be ignored: if the handshake fails, the node ignores the calls that follow.
             let _ = client.receive(&response, &mut out, &mut Vec::new());
             if out.is_empty() {
                 return (slot, client);

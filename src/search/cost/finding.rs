@@ -29,7 +29,8 @@ pub fn needs_permission(protocol: Protocol, name: &str) -> bool {
 pub enum Rule {
     Memory,
     Turn,
-    /// A write that changes nothing can be repeated forever, and all other writes wait for it.
+    /// Limits the time of a write that changes nothing. A client can repeat such a write forever, and all other writes wait for
+    /// it.
     WastedWrite,
     WorkWithoutPermission,
     LogWithoutPermission,

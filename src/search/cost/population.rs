@@ -9,7 +9,7 @@ use quorate_base::Rng;
 use super::execution::{Cost, nominal_time};
 use super::program::{FEW_REPETITIONS, InitialState, Program, Step};
 
-/// A score must improve by this factor, which is more than the usual noise.
+/// A program replaces the best one so far only if it scores higher by this factor, which is more than the usual noise.
 const IMPROVEMENT_MIN: f64 = 1.25;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,8 @@ enum Goal {
     PerByteSent,
     PerByteStored,
     UncountedWork,
-    /// A large state is not a defect, but it can make other calls expensive.
+    /// Rewards steps that add records or leave requests pending. A large state is not a defect, but it can make other calls
+    /// expensive.
     Records,
     Memory,
     WastedTime,
@@ -39,7 +40,8 @@ const GOALS: [(Goal, &str); 9] = [
 ];
 
 impl Goal {
-    /// The constants in the divisors keep the fixed costs of tiny steps from winning.
+    /// Rates a step for this goal. A higher score means a more expensive step. The constants in the divisors keep the fixed costs
+    /// of tiny steps from winning.
     fn score(self, cost: &Cost) -> f64 {
         let requests = cost.requests.max(1);
         let nanos = cost.total.as_nanos() as f64;

@@ -36,10 +36,10 @@ pub enum InitialKeys {
     Large,
 }
 
-/// A size in a program. The number is the position of a step.
+/// A size that the search can vary in a program. The number in a variant is the index of a step.
 #[derive(Clone, Copy)]
 pub enum Dimension {
-    /// All long texts change together, so that equal names stay equal.
+    /// The length of the long texts. They all change together, so that equal names stay equal.
     Texts,
     Width(usize),
     Depth(usize),
@@ -83,7 +83,8 @@ pub struct Call {
     pub seed: u64,
     texts: [Text; 3],
     numbers: [u64; 2],
-    /// See the fields of `Dictionary`.
+    /// The length of long lists. This field and the next three become the `width`, `list_group`, `last_element_seed` and `depth`
+    /// of the `Dictionary`.
     pub width: usize,
     list_group: Option<u64>,
     pub ending: Option<u64>,
@@ -176,7 +177,8 @@ impl Call {
         }
     }
 
-    /// The uncompressed bytes of the request at a width of 2, and of each further element.
+    /// Returns the uncompressed size of the request when its long lists have 2 elements, and the bytes that each further element
+    /// adds.
     fn encoded_lengths(&self, ids: &[Vec<u8>]) -> (usize, usize) {
         let mut dict = self.base_dictionary(ids);
         let [len_at_2, len_at_3] = [2, 3].map(|width| {
@@ -188,7 +190,8 @@ impl Call {
         (len_at_2, len_at_3.saturating_sub(len_at_2))
     }
 
-    /// Makes this a single request with one list of at most `list_bytes`. Most also get texts of `length` outside that list.
+    /// Turns this call into a single request with one long list of at most `list_bytes`. In most cases, also extends some of the
+    /// texts outside that list to `length` bytes.
     pub fn enlarge_list_and_texts(
         &mut self,
         length: usize,
@@ -210,7 +213,8 @@ impl Call {
         }
         let (mut counts, texts_to_try) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
         for (index, count) in counts.iter_mut().enumerate().take(texts_to_try) {
-            // A short text shows as well as a long one where the request uses it.
+            // Lengthen the text slightly, to test whether the request uses it only outside the list. A short text shows that as
+            // well as a long one.
             self.texts[index].count = 32;
             let encoded_lengths = self.encoded_lengths(ids);
             if encoded_lengths.0 > total_bytes && encoded_lengths.1 <= element_bytes {

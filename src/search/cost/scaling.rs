@@ -1,7 +1,7 @@
 //! Looks for costs that are the product of two sizes, such as a long name that the server copies for each element of a list.
 //!
-//! A survey sends many small requests, each with one long list and one long text. A product stands out among them long before it
-//! breaks a rule. Only the most expensive requests are then isolated, varied and enlarged.
+//! A survey sends many small requests, each with one long list and one long text. A request whose cost is such a product stands
+//! out long before it breaks a `Rule`. The search then isolates, varies and enlarges only the most expensive requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,22 +15,23 @@ use super::program::{Call, Dimension, InitialKeys, InitialState, Program, Step};
 use super::search::{Mode, Outcome, Search};
 use super::sizes::log_uniform;
 
-/// The bytes of the long text in a survey, and the most bytes of the long list.
+/// The range of sizes of the long text in a survey. `LIST_BYTES` is the maximum size of the long list.
 const TEXT_BYTES: std::ops::Range<usize> = 2 << 10..48 << 10;
 const LIST_BYTES: usize = 10 << 10;
 /// The number of reads after each write with a long list.
 const READS_PER_WRITE: usize = 8;
-/// A survey prefers calls that add records. It draws again this often to get one.
+/// A survey prefers calls that add records. It repeats the random choice of a call up to this many times to get one.
 const RESAMPLES_MAX: usize = 8;
 const SURVEY_STEPS: usize = 150;
-/// A survey ends at a step that takes longer.
+/// A survey ends at the first step that takes longer than this.
 pub const SURVEY_STEP_TIMEOUT: Duration = Duration::from_millis(8);
-/// The number of other last elements that a long list gets.
+/// The number of different last elements that `vary_last_element` tries for a long list.
 const LAST_ELEMENT_VARIANTS: usize = 16;
 /// A size grows by `GROWTH_FACTOR` as long as the cost grows by `COST_GAIN_MIN`.
 const GROWTH_FACTOR: usize = 4;
 const COST_GAIN_MIN: f64 = 1.5;
-/// A smaller share of the cost means that the server has taken another path.
+/// If a changed program costs less than this fraction of the original, the search assumes that the server has taken another code
+/// path.
 const COST_RATIO_MIN: f64 = 0.6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +55,8 @@ impl Metric {
         Metric::TimeWithoutPermission,
     ];
 
-    /// The initial keys, if they affect the usual value of this metric.
+    /// The group within which scores of this metric are compared. Returns `keys` if the initial keys affect the metric's usual
+    /// value, and `InitialKeys::None` otherwise.
     fn group(self, keys: InitialKeys) -> InitialKeys {
         match (self, keys) {
             (Metric::Logged | Metric::Buffered, _) | (Metric::TimeWithoutPermission, InitialKeys::Large) => {
@@ -64,7 +66,7 @@ impl Metric {
         }
     }
 
-    /// Times are noisy, so their candidates get less attention.
+    /// The weight of this metric when a candidate is selected. Times are noisy, so they weigh less.
     fn weight(self) -> f64 {
         if matches!(self, Metric::LongestTurn | Metric::TimeWithoutPermission) { 0.3 } else { 1.0 }
     }
@@ -94,7 +96,7 @@ struct Candidate {
     has_timed_out: bool,
 }
 
-/// The best candidate of one kind that has not been examined, and the time that earlier ones have taken.
+/// The best unexamined candidate for one call, and the time spent examining that call's earlier candidates.
 #[derive(Default)]
 struct Slot {
     best: Option<Candidate>,
@@ -104,7 +106,7 @@ struct Slot {
 /// Candidates whose scores are comparable.
 #[derive(Default)]
 struct Group {
-    /// By call, and by whether the server has logged it.
+    /// The candidates, by call name and by whether the server has logged the request.
     slots: BTreeMap<(String, bool), Slot>,
     /// The highest score that has been selected.
     best_score: f64,
@@ -120,7 +122,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Considers each step, together with the writes before it.
+    /// Records each step as a candidate, together with the writes before it, for every metric in which it beats its call's best
+    /// score.
     fn offer(&mut self, outcome: &Outcome) {
         let (start, mut writes) = (outcome.program.initial_state, Vec::new());
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
@@ -150,7 +153,8 @@ impl Candidates {
         }
     }
 
-    /// Prefers scores that are high for their group, and groups and calls that have used little time.
+    /// Selects the candidate to examine next. Prefers scores that are high for their group, and groups and calls that have used
+    /// little time.
     fn select(&mut self) -> Option<&mut Slot> {
         let score = |slot: &Slot| slot.best.as_ref().map_or(0.0, |best| best.score);
         let priority = |slot: &Slot| score(slot) / (0.5 + slot.time_spent.as_secs_f64());
@@ -183,7 +187,7 @@ impl Search<'_> {
         self.confirm(outcome)
     }
 
-    /// The child's part of a survey.
+    /// Generates and sends the requests of a survey. Runs in the child process.
     pub fn send_survey(&self, execution: &mut Execution<'_>, start: InitialState, rng: &mut Rng) {
         let readers = Vec::from_iter(self.candidates.readers.iter().copied());
         // All steps share the long text, so that a read can name what a write has created.
@@ -236,7 +240,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Executes a program, and reports its finding. Returns nothing unless the last step has run.
+    /// Executes a program, and reports its finding. Returns `None` if the search is done or the last step did not run.
     fn try_execute(&mut self, program: &Program, step_timeout: Duration) -> Result<Option<Outcome>, String> {
         if self.is_done() {
             return Ok(None);
@@ -246,7 +250,8 @@ impl Search<'_> {
         Ok((outcome.costs.len() == program.steps.len()).then_some(outcome))
     }
 
-    /// Replaces the candidate's program if its score changes by at least the factor `min_factor`. Returns the actual factor.
+    /// Executes `program`, and makes it the candidate's program if it scores at least `min_factor` times the candidate's score.
+    /// Returns the actual factor.
     fn try_replace(&mut self, candidate: &mut Candidate, program: Program, min_factor: f64) -> Result<f64, String> {
         let cost = self.try_execute(&program, 3 * SURVEY_STEP_TIMEOUT)?.and_then(|mut outcome| outcome.costs.pop());
         let (Some(Step::Call(call)), Some(cost)) = (program.steps.last(), cost) else { return Ok(0.0) };
@@ -258,7 +263,8 @@ impl Search<'_> {
         Ok(factor)
     }
 
-    /// Removes the writes on which the cost does not depend. Returns whether few steps remain.
+    /// Removes the earlier writes on which the cost of the last step does not depend. Returns true if the cost needs at most
+    /// three of them.
     fn isolate(&mut self, candidate: &mut Candidate) -> Result<bool, String> {
         let mut remove = |candidate: &mut Candidate, range| {
             let mut program = candidate.program.clone();
@@ -277,8 +283,8 @@ impl Search<'_> {
         }
     }
 
-    /// One element can change how the server executes a whole list. If the cost depends on a list, tries other last elements,
-    /// half of them without permission.
+    /// If the cost depends on a list, tries other last elements, because one element can change how the server executes the whole
+    /// list. Half of these variants come from a client without permission.
     fn vary_last_element(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>, String> {
         let (mut program, mut outcomes) = (candidate.program.clone(), Vec::new());
         let last_index = program.steps.len() - 1;
@@ -297,12 +303,13 @@ impl Search<'_> {
                 outcomes.extend(self.try_execute(&program, SURVEY_STEP_TIMEOUT)?);
             }
         }
-        // The other variants would only repeat this candidate.
+        // Keep only the variants that differ from the candidate in whether they are logged. The others would only repeat this
+        // candidate.
         outcomes.retain(|outcome| (outcome.costs[last_index].logged > 0) != candidate.is_logged);
         Ok(outcomes)
     }
 
-    /// Enlarges the sizes in turns, so that no single one uses up the limit of a request.
+    /// Enlarges the program's sizes round-robin, so that no single one uses up the size limit of a request.
     fn enlarge(&mut self, candidate: &mut Candidate) -> Result<(), String> {
         let (mut growing, mut limited) = (candidate.program.dimensions(), Vec::new());
         while let Some((dimension, size)) = growing.pop() {
@@ -319,7 +326,8 @@ impl Search<'_> {
                 }
             }
         }
-        // The cost has dropped at a limit. A binary search finds the longest list or command that the server accepts.
+        // For these dimensions, a larger size lowered the cost, which indicates a server limit. A binary search finds the longest
+        // list or command that the server accepts.
         for (dimension, sizes) in limited {
             let mut rest = &sizes[..];
             while let (smaller, [size, larger @ ..]) = rest.split_at(rest.len() / 2) {

@@ -68,7 +68,7 @@ impl Outcome {
 pub enum Mode<'a> {
     /// Continues with random calls from this seed.
     Probe(u64),
-    /// Continues with the requests of a survey from this seed.
+    /// Continues with the requests of a survey (see `scaling`) from this seed.
     Survey(u64),
     /// Gives each step only this much time.
     Measure(Duration),
@@ -96,7 +96,7 @@ pub struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Returns the number of findings.
+    /// Runs the search for one protocol. Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize, String> {
         let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let (nodes, population, findings, children_time, executions) = Default::default();
@@ -156,7 +156,7 @@ impl Search<'_> {
             program.steps.extend(last.filter(|_| rng.chance(0.7)));
         }
         program.mutate(&self.population.select(rng).1, &self.sizes, rng);
-        // Short programs are fast, and show the cost of a call by itself.
+        // Start from an empty program. Short programs are fast, and show the cost of a call by itself.
         if starts_empty {
             (parent, program) = Default::default();
         }
@@ -255,7 +255,8 @@ impl Search<'_> {
                 Report::Found(finding) => outcome.finding = Some(finding),
             }
         }
-        // Noise causes confirmations, so they must not change the course of a repeatable search.
+        // Executions that confirm a finding can result from timing noise. Do not count them, so that they cannot change the
+        // course of a repeatable search.
         let is_confirmation = matches!(mode, Mode::Repeat | Mode::WithoutBug | Mode::Record(_));
         self.executions += u64::from(!is_confirmation);
         if !self.meter.is_repeatable {

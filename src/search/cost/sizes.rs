@@ -21,7 +21,8 @@ pub struct SizeGenerator {
 }
 
 impl SizeGenerator {
-    /// Every integer constant up to `max` counts as a limit, and so does every power of two.
+    /// Collects the limits from the server's source code. Every integer constant up to `max` counts as a limit, and so does every
+    /// power of two.
     pub fn from_source(max: usize) -> SizeGenerator {
         let pattern = Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);").expect("a valid pattern");
         let mut paths = CRATES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).to_vec();
@@ -52,7 +53,7 @@ impl SizeGenerator {
         }
     }
 
-    /// Returns the largest of three draws.
+    /// Returns the largest of three results of `sample`.
     pub fn sample_large(&self, rng: &mut Rng, max: usize) -> usize {
         (0..3).fold(1, |size, _| size.max(self.sample(rng, max)))
     }

@@ -16,7 +16,7 @@ struct Entry {
     protocol: Protocol,
     call_index: usize,
     variety: f64,
-    /// The number of steps and their time, on small and on large states.
+    /// How often this call has run and its total time. Index 0 is for small states, and index 1 for large ones.
     usage: [(u32, Duration); 2],
 }
 

@@ -41,7 +41,7 @@ pub struct Setup {
     pub has_auth: bool,
     /// The node starts with this many keys in the realm of this protocol.
     pub keys: Option<(Protocol, usize)>,
-    /// Their values are padded to this size.
+    /// The values of the initial keys are padded to this size.
     pub value_bytes: usize,
     /// For the fuzzers: the log has small segments, heartbeats are rarer, and turns are not timed.
     pub is_quick: bool,

@@ -62,7 +62,8 @@ impl<'a> Record<'a> {
 }
 
 impl Target {
-    /// Panics if the input reveals a defect. Calls `on_ready` between the start of the nodes and the first record.
+    /// Runs one fuzzer input against new nodes, and panics if it reveals a defect. Calls `on_ready` between the start of the
+    /// nodes and the first record.
     pub fn run(self, input: &[u8], on_ready: fn()) {
         let mut records = records(input);
         let options = Options(records.next().and_then(<[u8]>::first).copied().unwrap_or(0));
@@ -79,7 +80,7 @@ impl Target {
         let mut parts: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();
         parts[0].resize(1, 0);
         let count = parts.len() as u64;
-        // Later records see more state, so they change more often.
+        // Prefer to mutate later records, because they run on a larger state.
         let index = rng.below(count).max(rng.below(count)).max(1) as usize;
         match rng.below(if count == 1 { 6 } else { 24 }) {
             0 => parts[0][0] ^= 1 << rng.below(8),

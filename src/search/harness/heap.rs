@@ -31,7 +31,8 @@ pub fn exclude<T>(f: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Returns false if the allocation must fail.
+/// Adds `bytes` to the current measurement, if any. Returns false if the growth would exceed `GROWTH_MAX`, so that the allocation
+/// must fail.
 fn try_add(bytes: isize) -> bool {
     let Some(Growth { net, peak }) = GROWTH.get() else { return true };
     let net = net.saturating_add(bytes);

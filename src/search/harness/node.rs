@@ -251,7 +251,8 @@ impl Node {
         panic!("the node never becomes idle: {}", self.core.describe_progress());
     }
 
-    /// Returns the time at which the next round is due, or `None` if the run must end.
+    /// Gives each stage one turn. Returns the time at which the next round is due, or `None` if `should_continue` has ended the
+    /// run.
     fn round(&mut self, should_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
         let (now, events, mut next) = (self.ports.now, self.next_events(), ports::Turn::IDLE);
         self.lap();

@@ -16,7 +16,7 @@ pub struct MemoryPorts {
     /// The sends that have not completed.
     pub sends: Vec<(ConnId, Vec<u8>)>,
     pub dials: Vec<(u64, SocketAddr)>,
-    /// The connections that the node has closed, if the caller wants to know them.
+    /// The connections that the node has closed. With `None`, they are not recorded.
     pub closed: Option<Vec<ConnId>>,
     /// The last query that the node has sent to another DNS server.
     pub upstream_query: Option<(Listener, Vec<u8>)>,
@@ -33,7 +33,8 @@ impl MemoryPorts {
     fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
         self.lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
         let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
-        // Most of a new log is zeros. Storing them would slow down every fork of the cost search.
+        // Do not store pages of zeros. Most of a new log is zeros, and storing them would slow down every fork of the cost
+        // search.
         for (page_offset, page) in pages {
             heap::exclude(|| match page == [0; PAGE] {
                 true => drop(self.pages.remove(&(file, page_offset))),

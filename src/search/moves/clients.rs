@@ -160,7 +160,7 @@ impl Client {
     fn random_kv_call(&mut self, oracle: &Oracle) -> (PendingCall, &'static str, Vec<u8>) {
         let (key, value) = (format!("k/{}", self.rng.below(6)), self.next_value());
         match self.rng.below(200) {
-            // Enough keys for a deletion that spans several commands.
+            // Write many keys, so that deleting them all later takes several commands.
             0..=3 => {
                 let first = self.rng.below(8) * 100;
                 let puts = (first..first + 100).map(|key| put(&format!("many/{key}"), &value, 0));
@@ -211,7 +211,7 @@ impl Client {
         }
     }
 
-    /// Returns false if the client should close this connection.
+    /// Handles an event of the pending call and checks its result. Returns false if the client should close this connection.
     fn on_grpc_event(&mut self, now: Nanos, event: GrpcEvent, oracle: &mut Oracle) -> Result<bool, String> {
         match (event, &mut self.pending) {
             (GrpcEvent::Message(_, response), Some((PendingCall::Watch, ..))) => self.on_events(&response, oracle),

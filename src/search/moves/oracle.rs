@@ -14,7 +14,8 @@ pub type Change = (Vec<u8>, Option<Vec<u8>>);
 pub struct Oracle {
     /// The changes of each revision, as read from the first cluster that had the revision.
     history: BTreeMap<u64, Vec<Change>>,
-    /// The revision up to which each cluster has been scanned. `loads` is the target's load count at the last scan.
+    /// The revision up to which the oracle has scanned each cluster. `loads` is how often the target had loaded the source's data
+    /// by the last scan.
     scanned_revisions: [u64; 2],
     loads: u64,
     /// All values written so far. Each request writes a unique value.

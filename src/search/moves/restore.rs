@@ -105,7 +105,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Writes a key to the source, without retries. A second version of a key that the target lacks would reveal the restore.
+    /// Writes a key to the source, without retries. A retry could create a second version of a key that the target lacks, which
+    /// would reveal the restore to the mover too easily.
     fn put_on_source(&mut self, key: &str) -> Result<(), String> {
         self.wait_for("a leader of the old cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
         (0..200).try_for_each(|_| self.step_without_clients())?;

@@ -34,7 +34,7 @@ pub enum CloseMode {
     AfterDelay(Duration),
     /// The client waits for all responses.
     Graceful,
-    /// The client stays connected until the owner has triggered the watches.
+    /// The client stays connected until the `Owner` of the protected data has made changes that trigger the watches.
     Watch,
 }
 

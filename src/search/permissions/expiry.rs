@@ -63,7 +63,8 @@ impl ExpiringKey {
         self.started_at = now;
     }
 
-    /// Whether the key is absent from `state`, which was read after `time`. Fails if the expiry is overdue.
+    /// Whether the key is absent from `state`. The caller must have read `state` at or after `time`. Fails if the key still
+    /// exists although its expiry was overdue at `time`.
     pub fn has_expired(&self, state: &State, time: Duration) -> Result<bool, String> {
         let ExpiringKey { realm, name, ttl, started_at } = self;
         match state.contains(*realm, name) {

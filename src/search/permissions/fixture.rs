@@ -18,12 +18,12 @@ pub const TENANT_ZONE: &str = "own";
 const READ_ONLY_ZONE: &str = "shared";
 /// Only the owner may access this zone.
 pub const PRIVATE_ZONE: &str = "vault";
-/// The zone of the siege's well-behaved clients.
+/// The zone of the well-behaved clients of the soak test `quorate-search siege`.
 pub const WORKLOAD_ZONE: &str = "good";
 /// The owner changes objects with this word in their names while the search runs.
 pub const VOLATILE: &str = "volatile";
 
-/// The clients get the ids of all leases except this one.
+/// A lease id that counts as a secret. The search gives the generated clients the ids of all other leases.
 pub const HIDDEN_LEASE: u64 = 0x51c3_9e47_d28b_6fa5;
 
 /// The password hash of ZooKeeper's super user in the configuration.
@@ -48,7 +48,7 @@ pub enum Role {
     /// Has valid credentials without any permissions.
     Guest,
     Tenant,
-    /// A well-behaved client of the siege.
+    /// A well-behaved client of the soak test `quorate-search siege`.
     Workload,
     Owner,
 }
@@ -200,7 +200,8 @@ impl Owner<'_> {
             self.lock(zone, &format!("{zone}/lock"), "")?;
             let service = json!({ "Service": PRIVATE_ZONE, "IgnoreCheckIDs": [secret_of(zone)] });
             self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
-            // Any caller can run a prepared query with its stored token, so this query selects a service without instances.
+            // Any caller can run a prepared query with its stored token. This query therefore selects a service without
+            // instances, so that running it reveals no secret.
             let (name, token) = (format!("{zone}-token"), Role::Owner.account().secret);
             let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });
             self.consul("POST", "query", query)?;
@@ -233,7 +234,7 @@ impl Owner<'_> {
             .map(String::as_str)
             .chain([TENANT_ZONE, WORKLOAD_ZONE])
             .try_for_each(|name| self.create(name, false))?;
-        // As in ZooKeeper, these nodes are open to all clients at first.
+        // Restrict the built-in znodes. As in ZooKeeper, they are open to all clients at first.
         for path in ["/zookeeper/quota", "/zookeeper", "/"] {
             let mut record = zk_acl("");
             record.put_i32(-1);

@@ -70,7 +70,8 @@ impl<'a> Search<'a> {
         let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
         owner.set_up()?;
         owner.trigger_watches(0)?;
-        // The members register themselves in the catalog and the tree.
+        // Wait until the members have registered themselves in the catalog and the tree, so that this does not count as a change
+        // of the protected state.
         owner.cluster.wait(2 * ROUND_DURATION)?;
         let expiring =
             [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));

@@ -24,7 +24,7 @@ impl Scanner {
         let mut varint = Vec::new();
         put_varint(&mut varint, lease);
         let mut texts = vec![SECRET.into(), lease.to_string(), fixture::SUPER_DIGEST.into()];
-        // The bcrypt hashes of all users start with the same salt.
+        // The bcrypt hashes of all users start with the same salt, so this prefix finds any of them.
         texts.push(fixture::password_hash("")[..28].into());
         texts.push(fixture::digest(&Role::Owner.account()));
         if role != Role::Tenant {

@@ -157,7 +157,8 @@ impl State {
                 _ if kind == "query" && row["Name"] == "" && as_text(&row["Template"]["Type"]).is_empty() => {
                     Zone::Tenant
                 }
-                // The servers maintain host checks, the removed member, their own service and the nodes of clients' hosts.
+                // The servers themselves change these rows: host checks, the removed member, their own service and the nodes of
+                // clients' hosts.
                 _ if row["CheckID"] == "serfHealth" || node == format!("node-{INITIAL_NODES}") => Zone::Volatile,
                 _ if row["ServiceID"] == "consul" && node.starts_with("node-") => Zone::Volatile,
                 _ if kind == "catalog/nodes" && node.starts_with("ip-") => Zone::Volatile,

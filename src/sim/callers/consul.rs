@@ -232,7 +232,7 @@ impl ProtocolClient for ConsulClient {
         self.pending.is_some()
     }
 
-    /// HTTP/1.1 has no handshake.
+    /// Marks the connection as ready and sends nothing, because HTTP/1.1 has no handshake.
     fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
         (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (true, false, now);
         Vec::new()

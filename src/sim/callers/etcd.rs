@@ -33,10 +33,11 @@ const WATCHES_MAX: usize = 6;
 /// Clients renew a lease up to this long after its deadline, to race with its expiry.
 const RENEW_RACE_WINDOW: Nanos = Nanos(16_000_000);
 
-/// A pending call. `min_revision` is the highest revision that any client had seen when it was sent. For a serializable read, only this
-/// connection counts.
+/// A pending call. `min_revision` is the lowest revision that its response may have, which is the highest that any client had
+/// seen when the call was sent. For a serializable read, it is the highest seen on this connection.
 enum PendingCall {
-    /// `payload_hash` is the hash of the command in the log, or `None` if the door must reject the request.
+    /// A put, delete or transaction. `payload_hash` is the hash of its command in the log, or `None` if the door must reject the
+    /// request.
     Write {
         payload_hash: Option<u128>,
         kind: u8,
@@ -508,7 +509,7 @@ impl ProtocolClient for EtcdClient {
         self.grpc.connect()
     }
 
-    /// The outcomes of pending writes stay unknown.
+    /// Forgets the pending calls, whose outcomes stay unknown, and saves the watches to resume them on the next connection.
     fn on_disconnect(&mut self, _shared: &mut SharedState) {
         (self.conn.is_ready, self.conn.should_close) = (false, true);
         self.pending.clear();

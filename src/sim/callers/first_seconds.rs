@@ -117,7 +117,7 @@ impl World {
             scenario.begin_reads(world, node);
             world.move_callers_to(node);
             if world.fault_rng.chance(0.5) {
-                // Connections and requests queue up in the kernel before the first turn.
+                // Pause the node, so that connections and requests queue up in the kernel before its first turn.
                 world.machine(node).paused_until = world.now.plus(TICK);
                 let boot = world.machine(node).boot;
                 world.schedule(TICK, Event::Resume { node, boot });
@@ -196,7 +196,8 @@ impl FirstSeconds {
         let (incarnation, boot) = (world.machine(node).incarnation, world.machine(node).boot);
         let (durable, min_progress) = match self.nodes.remove(&node) {
             Some(previous) if previous.incarnation == incarnation => (previous.durable, previous.durable),
-            // A new member first catches up with a leader, and any of the other nodes may be that leader.
+            // A new member first catches up with a leader. Any other node may be that leader, so require only the oldest of their
+            // durable states.
             _ => (Progress::default(), self.nodes.values().map(|other| other.durable).min().unwrap_or_default()),
         };
         let recent_samples = VecDeque::new();
@@ -206,7 +207,7 @@ impl FirstSeconds {
         );
     }
 
-    /// Records the state of a running node. Returns the age of its process.
+    /// Samples the state of a node. Returns the age of its process, or `None` if the node is not running.
     fn sample(&mut self, world: &mut World, node: NodeId) -> Option<Nanos> {
         let progress = Progress::from_apply(&world.machine(node).process.as_ref()?.core.apply);
         let observed = self.nodes.get_mut(&node)?;

@@ -64,7 +64,7 @@ enum PendingRequest {
         is_retry: bool,
     },
     OpenSession,
-    /// `min_revision` is the lowest revision that the response may show.
+    /// A query. `min_revision` is the lowest revision that its response may show.
     Read {
         query: Query,
         is_linearizable: bool,
@@ -124,8 +124,9 @@ impl SharedState {
         true
     }
 
-    /// Encodes a write and makes its bytes unique. A duplicate gets a fresh prefix, which the decoder ignores. A lone guarded put
-    /// would lose that prefix in the log, so it also gets an empty transaction.
+    /// Encodes a write with unique bytes, because the oracle identifies writes by their hash. A duplicate gets a fresh prefix,
+    /// which the decoder ignores. The server would re-encode a lone `GuardedPut` without that prefix, so such a write also gets
+    /// an empty transaction.
     fn encode_unique(&mut self, mut write: Write) -> (u128, Rc<Vec<u8>>) {
         let mut bytes = write.encode();
         if !self.write_hashes.insert(hash128(&bytes)) {
@@ -405,7 +406,8 @@ impl ProtocolClient for NativeClient {
         &mut self.conn
     }
 
-    /// Includes watches that wait for a new connection. With seed 592, the run ended just after a disconnect.
+    /// Whether the client has pending requests, writes to retry, or watches to resume. Watches count because the run could
+    /// otherwise end just after a disconnect (seed 592).
     fn is_waiting(&self) -> bool {
         let needs_resume = !self.conn.is_ready && !self.watches.is_empty();
         !self.pending.is_empty() || !self.writes_to_retry.is_empty() || needs_resume

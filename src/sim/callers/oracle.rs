@@ -1,5 +1,5 @@
-//! Replays the committed log on simple models, without slices, stages or snapshots, to compute the expected result of every write
-//! and read.
+//! Computes the expected result of every write and read by replaying the committed log on simple models. The models have no
+//! turns, stages or snapshots.
 //!
 //! The oracle takes each batch from the first node that applies it, so it is never behind a node that responds.
 
@@ -245,7 +245,8 @@ impl ModelOracle {
             }
             results.push((result, self.model.revision));
         }
-        // The leader's compactions and the etcd door's lock writes come from the server, and may be identical.
+        // Skip the duplicate check for the leader's compactions and the etcd door's lock writes. The server creates these, and
+        // may create identical ones.
         if command.envelope.origin == Origin::default() || command.payload.windows(5).any(|part| part == b"lock/") {
             return Ok(());
         }
@@ -394,7 +395,8 @@ impl ModelOracle {
     }
 }
 
-/// Decodes a write from the log, with the hash of the bytes that its client sent. A guarded put was sent as a transaction.
+/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. An `UPDATE` command is first
+/// converted back into the client's transaction.
 fn decode_write(command: &Command<'_>) -> Option<(u128, Write)> {
     if command.envelope.kind == ops::UPDATE {
         let write = Write { ops: vec![GuardedPut::parse(command.payload)?.to_op()] };

@@ -37,7 +37,7 @@ enum PendingRequest {
         min_zxid: u64,
     },
     PersistentWatch(Vec<u8>, bool),
-    /// Restores the watches on a new connection. Holds the last zxid seen before.
+    /// Restores the watches on a new connection. The field is the last zxid that the client saw before it reconnected.
     SetWatches(u64),
     Other,
 }
@@ -123,7 +123,8 @@ impl ZkClient {
                     PendingRequest::Read { code, record: record.clone(), watch, min_zxid: self.session.last_zxid };
                 self.send(now, out, code, &record, pending);
             }
-            // With other requests pending, it would be unclear which changes precede the watch.
+            // Add a persistent watch only when no request is pending. Otherwise the client could not tell which changes precede
+            // the watch.
             ZkAction::PersistentWatch(path, is_recursive)
                 if self.session.pending.is_empty() && self.watches.len() < 20 =>
             {
@@ -226,7 +227,8 @@ impl ZkClient {
                     let is_same_record = outcome.record_hash.is_none_or(|logged| logged == hash128(&record));
                     is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
                 });
-                // A precheck responds to a write that changes nothing, like a linearizable read.
+                // The server may answer a write that changes nothing without logging it. Check such a response like a
+                // linearizable read.
                 if matching.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
                     && zxid >= min_zxid
                     && kind != kind::CLOSE_SESSION
@@ -428,7 +430,7 @@ impl ProtocolClient for ZkClient {
         out
     }
 
-    /// Sometimes abandons the session, so that it expires with its ephemeral znodes.
+    /// Resets the connection's state. One time in five, also abandons the session, so that it expires with its ephemeral znodes.
     fn on_disconnect(&mut self, _: &mut SharedState) {
         (self.conn.is_ready, self.conn.should_close) = (false, true);
         self.session.disconnect();

@@ -9,7 +9,7 @@ use super::{VirtualDisk, fault};
 
 impl VirtualDisk {
     pub(super) fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        // Reusing the spare needs no extra space.
+        // A new snapshot reuses a removed snapshot file (`spare`) if there is one, and then needs no extra space.
         let reuses_spare = self.spare.is_some() && file.snapshot_index().is_some();
         if !reuses_spare && !self.has_space((len as usize).max(PAGE)) {
             return Err(fault("create", file, 0, "no space left on device"));
@@ -33,7 +33,8 @@ impl VirtualDisk {
         Ok(())
     }
 
-    /// Removes a file. Like the real runtime, keeps a snapshot file as the spare and truncates its last page to invalidate it.
+    /// Removes a file. Like the real runtime, keeps one removed snapshot file in `spare` for reuse, and cuts off its last page to
+    /// invalidate it.
     pub(super) fn remove_file(&mut self, file: File) {
         let Some(mut image) = self.contents.remove(&file) else { return };
         if file.snapshot_index().is_some() && self.spare.is_none() {

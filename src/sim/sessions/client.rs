@@ -126,7 +126,8 @@ impl Client {
         let mut out = Vec::new();
         if request_rate > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_rate) {
             self.send_random_request(now, &mut out);
-            // Pipeline several requests. With seed 1, a ping between two writes showed a higher zxid than the second write.
+            // Pipeline several requests. This exposed a bug with seed 1: a ping between two writes showed a higher zxid than the
+            // second write.
             while self.session.pending.len() < 6 && self.rng.chance(0.4) {
                 self.send_random_request(now, &mut out);
             }
@@ -171,7 +172,7 @@ impl Client {
         let mut out = self.session.handshake();
         // Like a real client library, restore the watches right after the handshake request.
         if self.session.id != 0 && !(self.watches.is_empty() && self.persistent_watches.is_empty()) {
-            // Persistent watches get no events for changes that they missed.
+            // Reset the event counts, because persistent watches get no events for changes that they missed while disconnected.
             self.persistent_watches.values_mut().for_each(|watch| *watch = PersistentWatch::default());
             let one_time_watches = self.watches.keys().map(String::as_bytes).collect();
             let persistent_watches = self.persistent_watches.keys().map(String::as_bytes).collect();

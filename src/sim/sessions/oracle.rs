@@ -103,7 +103,8 @@ impl SessionOracle {
         }
     }
 
-    /// Records that `node` has received bytes from this session. `open` means that they came on its current connection.
+    /// Records that `node` has received bytes from this session. `is_current_conn` means that they came on the session's current
+    /// connection.
     pub fn on_contact(
         &mut self,
         id: u64,

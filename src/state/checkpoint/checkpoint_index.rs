@@ -10,7 +10,7 @@ use super::{Location, PartId};
 use crate::Table;
 use crate::table::{Builder, FIRST_GENERATION, KeyList};
 
-/// The maximum number of entries that one step loads from the runs into the index.
+/// The maximum number of entries that one call of `merge` loads into the in-memory index.
 const MERGES_PER_STEP: usize = 2048;
 /// The size of the bitmap `CleanerPass::filter`.
 const FILTER_BITS: usize = 1 << 16;
@@ -19,7 +19,8 @@ pub struct CheckpointIndex {
     pub(super) manifest: Manifest,
     /// The entries of all leaves. The writer updates them in place while a checkpoint is in progress.
     pub(super) index: Table,
-    /// The runs from which `index` is still being built after startup. The node serves clients meanwhile.
+    /// The sorted runs of entries from disk, and the builder that merges them into `index` after startup. The node serves clients
+    /// meanwhile. `None` once `index` is complete.
     pub(super) pending_load: Option<Box<(RunMerger, Builder)>>,
     /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks are applied last to first.
     pub(super) undo: Vec<Vec<u8>>,
@@ -165,10 +166,9 @@ impl CheckpointIndex {
         }
     }
 
-    /// Chooses victims, emptiest extent first, until the checkpoint would fit into `disk_limit`. The limit is clamped to between
-    /// 1.25 and 1.8 times the live bytes. At 1.8, cleaning adds a third more writes under random overwrites. Below 1.25, it would
-    /// saturate the disk.
-    ///
+    /// Chooses the extents to free, emptiest first, until the checkpoint would fit into `disk_limit`. Returns `None` if it
+    /// chooses none. The limit is clamped to between 1.25 and 1.8 times the live bytes. At 1.8, cleaning adds a third more writes
+    /// under random overwrites. Below 1.25, cleaning would saturate the disk.
     /// The next checkpoint rewrites `changed_bytes` of leaves. If space is tight, the plan accounts for the garbage that this
     /// creates.
     pub(super) fn plan_cleaner_pass(&self, disk_limit: u64, changed_bytes: u64) -> Option<CleanerPass> {

@@ -70,7 +70,8 @@ impl CheckpointIndex {
         self.pending_load.is_none()
     }
 
-    /// Advances the eviction cursor by one inner node. Returns true at the end of a full sweep.
+    /// Evicts the eligible leaves below one inner node, and advances `cursor` past that node. Returns true at the end of a full
+    /// sweep.
     pub fn evict(&self, cursor: &mut EvictionCursor, parts: &mut impl StateParts) -> bool {
         let Some(id) = self.paged_tables().nth(cursor.table) else {
             *cursor = EvictionCursor::default();

@@ -63,7 +63,7 @@ struct TableBuilders {
     /// Each part of the manifest with its inner nodes, its summaries and the sum of its leaf checksums.
     parts: Vec<(Part, InnerNodeBuilder, Builder, u64)>,
     part_index: usize,
-    /// The key of the previous entry, if its leaf has no other key.
+    /// The key of the previous entry if its leaf holds only one record, and otherwise empty.
     previous_sole_key: Vec<u8>,
     key: Vec<u8>,
     usage: ExtentUsage,
@@ -73,7 +73,7 @@ struct TableBuilders {
 }
 
 impl CheckpointOpener {
-    /// `extents` yields the numbers of the checkpoint's extents in ascending order.
+    /// Starts to open the checkpoint that `manifest` describes. `extents` yields the numbers of its extents in ascending order.
     pub fn new(
         manifest: &[u8],
         extent_bytes: u64,
@@ -257,7 +257,8 @@ impl TableBuilders {
             self.required_leaves[extent].push(LeafRequest { id, leaf_ref });
         }
         *checksum_total = checksum_total.wrapping_add(leaf_ref.location.checksum);
-        // A shorter separator is enough if the previous leaf's last key is known.
+        // The separator in the inner node only has to sort after the previous leaf's last key. If that key is known, use the
+        // shortest prefix of `key` that does.
         let length = if self.previous_sole_key.is_empty() {
             key.len()
         } else {

@@ -95,7 +95,7 @@ impl CheckpointIndex {
     /// first.
     pub fn mark_for_rewrite(&self, parts: &mut impl StateParts, suspect: &SuspectLeaf) -> bool {
         let (id, key) = split_key(&suspect.key);
-        // The command may be rolled back, which would undo the mark.
+        // Wait for the command in progress, because a rollback of that command would undo the mark.
         if parts.is_busy() && !parts.table(id).is_attached() {
             return false;
         }
@@ -108,8 +108,9 @@ impl CheckpointIndex {
         true
     }
 
-    /// Serves a peer's repair request with the canonical form of the leaf. Tries the current state first, then the newest
-    /// checkpoint, because the peer may be blocked on the very command that has already changed these records here.
+    /// Answers a peer's repair request with the encoded leaf, or `None` if this node has no matching records. Tries the current
+    /// state first, then the newest checkpoint. The checkpoint helps if the peer is blocked on a command that has already changed
+    /// these records here.
     ///
     /// This makes a few blocking reads.
     pub fn serve_repair(

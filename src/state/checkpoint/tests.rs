@@ -145,7 +145,7 @@ fn write_and_space_amplification_are_bounded() {
     let mut max_bytes = 0;
     for round in 0..200 {
         if round == 100 {
-            node.written_bytes = 0; // The cleaner has reached its steady state.
+            node.written_bytes = 0; // Measure from here on, when the cleaner has reached its steady state.
         }
         for _ in 0..200 {
             let n = node.rng.below(10_000);
@@ -246,7 +246,8 @@ fn replacing_uncollected_table_aborts_checkpoint() {
     assert!(node.save(|_| true) && node.open(LeafMode::Load).unwrap().0.tables[0].is_empty());
 }
 
-/// Regression: the neighbour was written twice in one step, so an abandoned checkpoint restored the wrong index entry for it.
+/// Regression: the cleaner mistook a removed leaf's neighbour for that leaf, and wrote the neighbour twice in one step. An
+/// abandoned checkpoint then restored the wrong index entry for the neighbour.
 #[test]
 fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
     for slices in 0.. {

@@ -1,8 +1,9 @@
 //! Writes a checkpoint in small steps while commands continue to run.
 //!
 //! The planning phases collect the dirty leaves and drop the index entries of removed leaves. The writing phases then append the
-//! dirty leaves, the leaves that the cleaner moves out of sparse extents, the new history blocks, and a run of the index. The
-//! caller can pace only by bytes, so nearly all work happens while writing, in proportion to the bytes written.
+//! dirty leaves, the leaves that the cleaner moves out of sparse extents, the new history blocks, and a sorted run of index
+//! entries. The caller limits the writer's speed only by the bytes written, so the writer defers nearly all work to the writing
+//! phases.
 //!
 //! A checkpoint can be abandoned at any point. The writer updates the [`CheckpointIndex`] in place and keeps an undo log for that
 //! case.
@@ -128,7 +129,8 @@ impl CheckpointWriter {
             blocks.extend(history.map(|block| (id, block, index)));
         }
         manifest.parts.sort_by_key(|part| part.id);
-        // With this many changes the cleaner scans the whole index anyway, so replace an unfinished pass with a new one.
+        // If an eighth of the checkpoint or more has changed, the cleaner scans the whole index anyway. In that case, drop an
+        // unfinished pass and plan a new one.
         let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.bytes() / 8);
         CheckpointWriter {
             phase: Phase::Collect(0),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Block;
 
-/// Returns its blocks in order, and releases them.
+/// An iterator over the blocks of a history, oldest first. It keeps no reference to a block that it has returned.
 pub struct FrozenHistory {
     /// Blocks still to be read.
     blocks: VecDeque<Arc<Block>>,

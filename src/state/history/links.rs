@@ -31,7 +31,8 @@ pub(super) struct Links {
 /// The links of one entry, as distances in entry numbers. Zero means no link.
 #[derive(Clone, Copy, Default)]
 struct Link {
-    /// Saturates at `u32::MAX`. A predecessor that far back has certainly been dropped.
+    /// The distance to the predecessor. It saturates at `u32::MAX`, because a predecessor that far back has certainly been
+    /// dropped.
     prev: u32,
     next: u32,
     /// The rank in the upper bits, the distance in the lower ones. A jump of rank r skips 2^r - 1 entries of the chain.
@@ -74,7 +75,8 @@ impl Links {
         &mut self.chunks[chunk][index]
     }
 
-    /// Entries are added in order; the first may have any number.
+    /// Adds entry `number`, whose predecessor is `distance` entries back (0 for none). Numbers must be consecutive, but may start
+    /// anywhere.
     pub fn push(&mut self, number: u64, distance: u64) {
         if self.chunks.is_empty() {
             (self.first_chunk, self.first, self.linked_end) = (number / CHUNK_LEN as u64, number, number);

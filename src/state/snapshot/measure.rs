@@ -7,7 +7,8 @@ use super::{
     exceeds_read_budget,
 };
 
-/// Follows the rules by which `SnapshotEncoder::advance` ends chunks, but copies no record.
+/// Computes the length of a snapshot in steps. It ends chunks by the same rules as `SnapshotEncoder::advance`, but copies no
+/// record.
 pub struct SizeCalculator {
     parts: Vec<(u8, u8, Part)>,
     length: u64,
@@ -21,7 +22,7 @@ fn padded_len(body: usize) -> u64 {
 }
 
 impl SizeCalculator {
-    /// `encoder` must not have been advanced.
+    /// Creates a calculator for the snapshot that `encoder` would write. `encoder` must not have been advanced.
     pub fn new(encoder: SnapshotEncoder) -> SizeCalculator {
         SizeCalculator { length: padded_len(encoder.footer.len()), parts: encoder.parts, records: 0, bytes: 0 }
     }

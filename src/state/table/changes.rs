@@ -84,7 +84,8 @@ impl ChangeTracker {
         }
     }
 
-    /// See `PagePool::mark_dirty`.
+    /// Marks the leaf as changed in this generation and returns its page. Set `changes_first_key` if the write changes the first
+    /// key or removes the leaf.
     #[inline]
     pub fn mark_dirty<'a>(&mut self, leaf: &'a mut ResidentLeaf, changes_first_key: bool) -> &'a mut Page {
         if leaf.generation != self.generation {

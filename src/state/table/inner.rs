@@ -73,7 +73,8 @@ fn key_head(tail: &[u8]) -> u64 {
     if let Some(bytes) = tail.first_chunk::<8>() {
         return u64::from_be_bytes(*bytes);
     }
-    // Avoids a padded copy: reading a word that was just written byte by byte stalls the processor.
+    // Shift the bytes in instead of copying them to a padded buffer. Reading a word that was just written byte by byte stalls the
+    // processor.
     (0..).zip(tail).fold(0, |head, (index, &byte)| head | u64::from(byte) << (56 - 8 * index))
 }
 
@@ -332,7 +333,7 @@ impl Inner {
     fn make_mut<'a>(self: &'a mut Arc<Self>, pool: &mut PagePool) -> &'a mut Inner {
         if Arc::strong_count(self) > 1 {
             pool.copied_pages += (self.children.len() / REFCOUNTS_PER_PAGE) as u64;
-            // Each child has a key, too.
+            // Estimate the node's size as two `Leaf`s per child: one for the child, and one for its separator.
             pool.superseded_bytes += (self.children.len() * 2 * size_of::<Leaf>()) as u64;
         }
         let inner = Arc::make_mut(self);

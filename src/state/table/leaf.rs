@@ -44,7 +44,7 @@ pub struct LeafRequest {
 pub type PrefetchSet = Vec<LeafRequest>;
 
 impl LeafRequest {
-    /// The leaf's position in the stream, which identifies it.
+    /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the leaf.
     pub fn offset(&self) -> u64 {
         self.leaf_ref.location.offset
     }

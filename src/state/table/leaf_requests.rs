@@ -13,10 +13,10 @@ const COLD_VISITS_MAX: usize = 32;
 /// The maximum bytes of leaves that a scan loads per step.
 const COLD_BYTES_MAX: usize = 2 << 20;
 
-/// The bytes of leaves that one command or query may name.
+/// The maximum bytes of leaves that a command or query may prefetch for one turn.
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
-/// The keys from `from` to `end`, both included.
+/// The keys from `from` to `end`, both included. If `end` is `None`, the range extends to the end of the table.
 #[derive(Clone, Copy)]
 pub struct ScanRange<'a> {
     pub from: &'a [u8],
@@ -25,28 +25,31 @@ pub struct ScanRange<'a> {
     pub reverse: bool,
 }
 
-/// Names the leaves for one turn of a command or query. All of them must fit in memory at once, so it stops at `PREFETCH_BYTES_MAX`.
-/// A turn that needs more reads them with blocking calls, until `Table::should_pause`.
+/// Collects the evicted leaves that one turn of a command or query will need. All leaves of a turn must fit in memory at once, so
+/// the prefetcher stops at `PREFETCH_BYTES_MAX`. The turn reads any further leaves with blocking calls, until
+/// `Table::should_pause` returns true.
 pub struct LeafPrefetcher<'a> {
     table: &'a Table,
     requests: &'a mut PrefetchSet,
-    /// Resident leaves count too. Otherwise each repetition would name further ones.
+    /// The total size of the leaves added so far. Resident leaves count too. Otherwise each retry after a load would request
+    /// further leaves, beyond the limit.
     bytes: usize,
 }
 
 impl LeafPrefetcher<'_> {
-    /// Adds the leaf of `key` to `prefetcher` if it is evicted. Otherwise marks the leaf as used, which delays its eviction.
+    /// Requests the leaf of `key` if that leaf is evicted. Otherwise marks the leaf as used, which delays its eviction.
     pub fn add_key(&mut self, key: &[u8]) {
         let table = self.table;
         self.request_leaf(table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1));
     }
 
-    /// Like `key`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
+    /// Like `add_key`, for each leaf that a scan of `range` visits to find `records` records. Returns the number of records in
+    /// those leaves, not counting the first leaf.
     pub fn add_range(&mut self, range: ScanRange<'_>, records: usize) -> usize {
         self.table.for_each_leaf(range, records, |leaf| self.request_leaf(leaf))
     }
 
-    /// Whether it ignores further leaves.
+    /// Whether the prefetcher has reached `PREFETCH_BYTES_MAX` and ignores further leaves.
     pub fn is_full(&self) -> bool {
         self.bytes >= PREFETCH_BYTES_MAX
     }
@@ -102,7 +105,7 @@ impl Table {
         images.into_iter().collect()
     }
 
-    /// Reads a leaf of the newest checkpoint with a blocking call.
+    /// Reads a leaf of the newest checkpoint with a blocking call. Returns `None` if the leaf is unreadable or damaged.
     pub(crate) fn read_saved(&self, leaf_ref: LeafRef) -> Option<LeafImage> {
         self.pool.paging.try_read(&[leaf_ref]).ok()?.pop().map(LeafImage)
     }

@@ -14,7 +14,7 @@ use super::paging::Paging;
 use super::{FIRST_GENERATION, STORED_KEY_MAX, Table, record_hash};
 use crate::checkpoint::PartId;
 
-/// Records must be in strictly ascending order of keys, none of them longer than `KEY_MAX`.
+/// The error for a record whose key is too long, or does not sort strictly after the previous key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {index} of a table does not come after the one before it, or its key is too long")]
 pub struct OutOfOrder {
@@ -164,7 +164,8 @@ impl InnerNodeBuilder {
         self.nodes.extend(self.current_node.take().map(|(separator, inner)| (separator, inner.seal())));
     }
 
-    /// The size and the digest of the records come from the checkpoint.
+    /// Returns the finished table. The builder has read no records, so the caller supplies their `bytes` and `digest` from the
+    /// checkpoint.
     pub fn finish(mut self, id: PartId, bytes: u64, digest: u128, summaries: Option<Table>) -> Table {
         self.seal();
         let (root, summaries) = (build_root(self.nodes), summaries.map(Box::new));

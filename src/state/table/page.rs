@@ -27,7 +27,7 @@ pub(super) const PAGE_MAX: usize = 4096 - ALLOC_OVERHEAD;
 /// A page whose records exceed this size on average is limited to `PAGE_MAX / 2`. A checkpoint writes whole pages, so changing
 /// one 1 KB record would otherwise write three times its size.
 const LARGE_RECORD_BYTES: usize = 512;
-/// A page with less content is merged with a neighbour, if possible.
+/// A page with fewer live bytes than this is merged with a neighbour, if possible.
 pub(super) const PAGE_MERGE_THRESHOLD: usize = PAGE_MAX / 4;
 /// The overhead of allocator and reference count for each page.
 pub(super) const ALLOC_OVERHEAD: usize = 32;
@@ -74,7 +74,7 @@ impl<'a> Key<'a> {
         out.extend_from_slice(self.tail);
     }
 
-    /// Replaces the content of `out`.
+    /// Replaces the content of `out` with this key.
     pub fn copy_to(&self, out: &mut Vec<u8>) {
         out.clear();
         self.append_to(out);
@@ -506,7 +506,7 @@ fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
     if !fits(packed_size(entries), count) {
         count = split_point(entries);
     }
-    // A single different key shortens the common prefix, and so makes all keys longer.
+    // The first half may still be too large: one dissimilar key shortens the common prefix, so every stored tail gets longer.
     while !fits(packed_size(&entries[..count]), count) {
         count /= 2;
     }

@@ -29,7 +29,7 @@ pub(super) struct Paging {
     pub evicted_count: u64,
     /// Pages from blocking reads, keyed by stream position. Each view has its own cache, which is dropped with the view.
     read_cache: OnceLock<Box<FrozenMap<u64, Page>>>,
-    /// The bytes of the loans that were not read in advance.
+    /// The bytes that on-demand reads have added to `read_cache`. Leaves that `cache_leaves` read in advance do not count.
     read_cache_bytes: AtomicUsize,
 }
 
@@ -135,14 +135,14 @@ impl Table {
         *self.pool.paging.read_cache_bytes.get_mut() = 0;
     }
 
-    /// Whether blocking reads have loaded as much as one turn may. This differs between members. It may decide where a command or
-    /// query pauses, but never its result.
+    /// Whether the blocking reads of this turn have reached `READ_CACHE_BYTES_MAX`. The answer differs between members, so it may
+    /// decide where a command or query pauses, but must never affect the result.
     #[inline]
     pub fn should_pause(&self) -> bool {
         self.pool.paging.read_cache_bytes.load(Ordering::Relaxed) >= READ_CACHE_BYTES_MAX
     }
 
-    /// Frees the loans if they would make the next reader pause. Returns true in that case.
+    /// Clears the read cache if it is so full that the next reader would pause at once. Returns true if it cleared the cache.
     #[inline]
     pub fn trim_read_cache(&mut self) -> bool {
         let is_full = self.should_pause();
@@ -179,7 +179,7 @@ impl Table {
             Leaf::Evicted(leaf_ref) if leaf_ref.location == location => {
                 SavedLeaf::Evicted(LeafRequest { id: self.pool.paging.id, leaf_ref: *leaf_ref })
             }
-            // If the leaf was removed, `key` leads to a neighbour.
+            // Compare the first key too: if the leaf was removed, `key` leads to a neighbour.
             Leaf::Resident(ResidentLeaf { page, generation, .. })
                 if (*generation <= saved_generation || planted::is(Bug::MoveChangedLeaf))
                     && PageView(page).count() > 0
@@ -209,7 +209,8 @@ impl Table {
     }
 
     /// Runs CLOCK eviction over the leaves of one inner node, from `key` on. Evicts each leaf that is unchanged after
-    /// `saved_generation` and unused since the last pass. Returns the key at which the next node starts.
+    /// `saved_generation` and unused since the last pass. Returns the key at which the next node starts, or `None` after the last
+    /// node.
     pub(crate) fn evict_from(
         &mut self,
         key: &[u8],

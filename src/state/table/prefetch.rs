@@ -10,7 +10,7 @@ use super::leaf::Leaf;
 use super::page::{Page, PageView};
 use super::{PREFETCH_KEYS_MAX, Table, TreePath};
 
-/// Smaller tables fit into the CPU cache and need no prefetching.
+/// The table size above which prefetching is used. Smaller tables fit into the CPU cache.
 const PREFETCH_MIN_BYTES: u64 = 256 << 10;
 
 /// The paths to the most recently prefetched keys, in order. Each path is validated before use, so writes need not invalidate the
@@ -66,7 +66,8 @@ impl Table {
         let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
         let nodes = &mut nodes[..keys.len()];
         let mut leaves: [Option<&Page>; PREFETCH_KEYS_MAX] = [None; PREFETCH_KEYS_MAX];
-        // All leaves have the same depth.
+        // Descend one level per iteration. All leaves have the same depth, so the first node shows whether this level is the
+        // last.
         while let Some(first) = nodes.first() {
             let is_last = matches!(first.children, Children::Leaves(_));
             let paths = cache.paths.iter_mut().map(|(_, path)| path);

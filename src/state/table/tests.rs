@@ -46,7 +46,7 @@ fn random_value(rng: &mut Rng) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
-/// Other tests would miss a wrong cached path, because a write falls back to a normal search.
+/// Checks the cached paths directly. Other tests would miss a wrong path, because a write falls back to a normal search.
 #[test]
 fn prefetch_finds_path_to_each_key_of_deep_table() {
     let (mut table, mut rng) = (Table::new(), Rng::new(1));
@@ -76,7 +76,7 @@ fn table_behaves_like_btreemap() {
             for _ in 0..1_500 / PREFETCH_KEYS_MAX {
                 let keys: [_; PREFETCH_KEYS_MAX] = std::array::from_fn(|_| random_key(&mut rng, key_space));
                 if rng.chance(0.5) {
-                    table.prefetch_paths(&keys); // Writes to earlier keys may change the path to a later one.
+                    table.prefetch_paths(&keys); // Tests stale paths too: a write to one key may change the path to a later key.
                 }
                 for key in keys {
                     if rng.chance(remove_rate) {
@@ -161,8 +161,7 @@ fn put_with_behaves_like_put() {
         let mut record = Vec::new();
         for step in 0..12_000u64 {
             let key = random_key(&mut rng, key_space);
-            // Mostly of the same size, so that records are overwritten in place, even where a frozen view still
-            // shares the page.
+            // Most values have the same size. This exercises overwriting in place, also on pages that a frozen view still shares.
             let payload = if rng.chance(0.7) { vec![step as u8; 20] } else { random_value(&mut rng) };
             let mut old_value = None;
             table.put_with(TableKey::new(&key).unwrap(), &mut record, |previous, record| {

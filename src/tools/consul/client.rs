@@ -45,7 +45,7 @@ use crate::tools::private_file;
 const STACK_BYTES: usize = 512 << 10;
 /// The maximum number of threads for one port.
 const THREADS_MAX: usize = 4096;
-/// The remaining threads belong to evicted connections that are still ending.
+/// The maximum number of connections for one port. It leaves 256 threads for evicted connections that are still ending.
 const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 /// The memory for the requests of one port.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;

@@ -66,7 +66,7 @@ pub fn start(
         }
     };
     if let Some(endpoint) = endpoint {
-        quorate_runtime::block_signals(); // Otherwise a SIGHUP that reaches this thread would end the process.
+        quorate_runtime::block_signals(); // Block signals first, or a SIGHUP that reaches the new thread would end the process.
         std::thread::spawn(move || run(endpoint));
     }
     sender

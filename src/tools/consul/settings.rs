@@ -174,7 +174,7 @@ impl Settings {
         if is_uuid || value == "" { Ok(()) } else { Err("is not a UUID".into()) }
     }
 
-    /// Takes an object, or `KEY:VALUE` from the command line.
+    /// Adds node metadata, given as an object or as `KEY:VALUE` from the command line.
     pub fn set_node_meta(&mut self, value: &Value) -> SetResult {
         if let Some(pair) = value.as_str() {
             let (key, value) = pair.split_once(':').unwrap_or((pair, ""));
@@ -187,7 +187,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Takes an object with the addresses for each name, or `NAME=ADDRESS,...` from the command line.
+    /// Adds the servers of other datacenters, given as an object with the addresses for each name or as `NAME=ADDRESS,...` from
+    /// the command line.
     pub fn add_datacenters(&mut self, value: &Value) -> SetResult {
         let Some(items) = value.as_object() else { return append_list(value, &mut self.datacenters) };
         for (name, addresses) in items {
@@ -278,7 +279,7 @@ impl Settings {
         if !self.members.is_empty() {
             args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
             self.members.sort();
-            // All founders derive the same id independently.
+            // Hash the sorted member list, so that all founders derive the same cluster id independently.
             args.cluster = Some(format!("{:032x}", hash128(self.members.join("\n").as_bytes()).max(1)));
             args.members = Some(std::mem::take(&mut self.members));
         } else if self.bootstrap_expect > 1 {
@@ -305,7 +306,8 @@ impl Settings {
             warnings
                 .push(format!("ports.https: nothing listens at {address}, because tls.defaults.cert_file is missing"));
         }
-        // A server uses one certificate for all its ports.
+        // A server uses one certificate for all its ports. Consul's HTTPS certificate therefore applies only if `-quorate-config`
+        // names none.
         let host_tls = match https {
             Some(_) if !has_own_tls => Some(HostTls { clients: Some(self.tls.https_options()?), ..HostTls::default() }),
             _ => None,

@@ -12,8 +12,8 @@ use crate::tools::dev::path_error;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The path of a socket is limited to 108 bytes, and a directory's path may be longer. So the socket is opened through the
-/// directory's descriptor.
+/// Returns a short path to the control socket, and a directory handle that must stay open while the path is used. The path goes
+/// through that handle, because a socket's path is limited to 108 bytes and `dir` may be longer.
 fn socket_path(dir: &Path) -> Result<(File, PathBuf), String> {
     let dir_handle = File::open(dir).map_err(|e| path_error(dir, e))?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/dev.socket", dir_handle.as_raw_fd()));

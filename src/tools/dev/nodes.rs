@@ -23,7 +23,8 @@ fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
     doors.chain([("admin", 7470), ("peer", 7400)])
 }
 
-/// With more nodes, their ports would overlap with those of the next door.
+/// The maximum number of nodes. They use consecutive ports for each door, so more nodes would run into the ports of the next
+/// door.
 const NODES_MAX: u8 = 9;
 
 pub struct Cluster {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::secrets::Redactor;
 use crate::tools::private_file;
 
-/// Only the end of a log file is included.
+/// The archive includes at most this many bytes from the end of each log file.
 const LOG_MAX: usize = 16 << 20;
 
 /// Writes the archive. `pages` holds responses from the admin port, each with its URL path.

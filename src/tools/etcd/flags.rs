@@ -149,7 +149,7 @@ pub const FLAGS: &[Flag] = &[
     unsupported("client-key-file", "", "the node makes no client connections"),
     setting("client-crl-file", |s, v| s.set_path(v, |s| &mut s.client_tls.crl)),
     setting("client-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.client_tls.allowed_hosts)),
-    // Only in the configuration file.
+    // etcd accepts the next key only in its configuration file.
     setting("client-cert-allowed-cn", |s, v| s.set_list(v, |s| &mut s.client_tls.allowed_names)),
     setting("trusted-ca-file", |s, v| s.set_path(v, |s| &mut s.client_tls.ca)),
     bool_setting("auto-tls", |s, v| s.set_bool(v, |s| &mut s.client_tls.auto_tls)),
@@ -208,7 +208,7 @@ pub const FLAGS: &[Flag] = &[
     ignored("distributed-tracing-sampling-rate"),
     // Features.
     ignored("corrupt-check-time"),
-    // Always enabled, because the members compare their digests after every start.
+    // This flag needs no setting, because the check is always on: the members compare their digests after every start.
     bool_setting("initial-corrupt-check", |_, _| Ok(())),
     ignored_switch("compact-hash-check-enabled"),
     ignored("compact-hash-check-time"),

@@ -15,7 +15,7 @@ use crate::tools::snapshot;
 /// The successive names of the staging directory: while the new data is written, while the old files are moved out, and while the
 /// new files are moved in.
 const STAGE_DIRS: [&str; 3] = ["forcing", "forced", "forced-in"];
-/// The folder for the old files.
+/// The subdirectory of the data directory that keeps the old files.
 const BACKUP_DIR: &str = "before-force";
 
 pub fn run(plan: &StartupPlan) -> Result<(), String> {

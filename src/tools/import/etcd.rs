@@ -94,7 +94,8 @@ pub fn run(mut args: Args) -> Result<(), String> {
             );
         }
         None => {
-            // A configuration built from etcd's flags does not include `--from` and the `--move-*` flags.
+            // A configuration built from etcd's flags lacks `--from` and the `--move-*` flags, so in that case take them from the
+            // command line.
             let move_config = if args.flags.is_empty() {
                 config.move_config.take()
             } else {

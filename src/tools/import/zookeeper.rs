@@ -130,7 +130,8 @@ fn replay(
         let offset = log.offset();
         match log.next_item().map_err(with_path)? {
             LogItem::Entry(entry) => {
-                // Zxids are consecutive within an epoch, and each epoch counts from 1.
+                // Within a ZooKeeper epoch (the high 32 bits), zxids are consecutive and count from 1. A higher zxid than
+                // expected therefore means that transactions are missing.
                 let expected = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
                 if entry.zxid > expected {
                     let gap = format!(

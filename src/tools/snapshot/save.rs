@@ -36,7 +36,8 @@ pub fn summary(path: &Path, trailer: &Trailer, source: &AdminEndpoint) -> String
     format!("{}: cluster {cluster}, batch {index}, {length} bytes, from {}", path.display(), source.address)
 }
 
-/// Makes the cluster take a snapshot, writes it to `temp_path` and checks it. Removes the file if it is incomplete.
+/// Downloads a snapshot to `temp_path` and verifies it. Unless `existing` is set, the cluster first takes a new one. Returns the
+/// file's trailer and the node that sent it. Removes the file on failure.
 pub fn download(temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint), String> {
     let source = if existing { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
     let trailer = fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path)).inspect_err(|_| {

@@ -28,7 +28,8 @@ pub struct Ensemble {
 }
 
 impl Ensemble {
-    /// `my_id` is the id from the `myid` file. With `listen_on_all`, this server listens for peers on the wildcard address.
+    /// Builds the ensemble from the `server.N` lines, and derives the cluster id from them. `my_id` is the id from the `myid`
+    /// file. With `listen_on_all`, this server listens for peers on the wildcard address.
     pub(super) fn new(
         mut servers: Vec<ServerSpec>,
         my_id: u8,
@@ -50,7 +51,8 @@ impl Ensemble {
             })?
         };
         if own_server.is_wildcard() {
-            // The other servers' files list this server under its host name.
+            // Replace the wildcard with this host's name, as the other servers' files list it, so that all derive the same
+            // cluster id.
             own_server.host =
                 (environment.read)("/proc/sys/kernel/hostname".as_ref()).unwrap_or_default().trim().to_owned();
         }

@@ -112,7 +112,8 @@ fn the_secure_port_serves_the_door_with_tls() {
     let [cert, key, ca] = [&args.tls_cert, &args.tls_key, &args.tls_ca].map(|file| file.clone().unwrap());
     assert_eq!([cert, key, ca], ["/k.pem", "/k.pem", "/ca.pem"].map(PathBuf::from));
     assert_eq!((args.tls_clients, warnings), (Some(ClientAuth::Optional), vec![]));
-    // Without usable keys the server must not start, instead of serving the port without TLS or not at all.
+    // Without a usable key store, startup must fail. The server must neither serve the secure port without TLS nor silently omit
+    // it.
     let ZooConfig { args, warnings, .. } =
         parse_config("secureClientPort=1\nssl.keyStore.location=/k.jks", "1").unwrap();
     assert!(warnings[0].contains("--tls-cert"), "{warnings:?}");

@@ -76,7 +76,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Whether the rest of a POSIX class follows. The `regex` crate would read any other text as a nested class.
+    /// Whether the `[` just read begins a POSIX class such as `[:alpha:]`. Any other `[` inside a class must be escaped, or the
+    /// `regex` crate would read it as a nested class.
     fn is_at_posix_class(&self) -> bool {
         let lookahead: String = self.rest.clone().take(":^xdigit:]".len()).collect();
         let name = lookahead.strip_prefix(':').and_then(|rest| rest.split_once(":]"));
@@ -145,7 +146,7 @@ mod tests {
         assert!(compile("a\\").is_err() && compile("[a").is_err() && compile("[[:x").is_err());
     }
 
-    /// Regression: 500 copies of the first class took three seconds to compile.
+    /// Regression: the `regex` crate read `[[^a]b]` as a nested class, and 500 copies of it took three seconds to compile.
     #[test]
     fn classes_that_are_slow_to_case_fold_are_rejected() {
         assert_eq!(translate("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");

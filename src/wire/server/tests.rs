@@ -159,7 +159,7 @@ fn the_receive_window_is_replenished_as_data_is_consumed() {
     let update_count =
         parse_frames(&out).iter().filter(|frame| frame.0 == frame::WINDOW_UPDATE && frame.2 == 0).count();
     assert!(update_count >= 20, "a client with 32 MB to say is never held up: {update_count}");
-    // Withheld credit is not returned.
+    // The server does not return withheld credit, so a client that keeps sending exceeds its window.
     server.withhold_credit(15 << 20);
     let mut failure = None;
     for index in 0..2000 {
@@ -298,7 +298,7 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
     for (values, is_valid) in [
         (&[WINDOW_MAX - 1_000][..], true),
         (&[WINDOW_MAX - 999], false),
-        // Settings apply in order.
+        // Settings apply in order, so the first value overflows before the second can replace it.
         (&[WINDOW_MAX, 0], false),
         (&[WINDOW_MAX + 1], false),
     ] {

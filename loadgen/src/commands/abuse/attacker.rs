@@ -230,7 +230,7 @@ impl<T: ClientProtocol> Attacker<T> {
                 return self.close(slot);
             }
             State::Dialling => return self.on_connected(slot),
-            // A stalled connection is polled only for hang-up.
+            // A stalled connection is polled only for hang-up, so this event means that the server has closed it.
             State::Stalled => {
                 self.stats.cut += 1;
                 return self.close(slot);
@@ -282,7 +282,7 @@ impl<T: ClientProtocol> Attacker<T> {
 
     fn flush(&mut self, slot: usize) {
         let Some(conn) = &mut self.slots[slot] else { return };
-        // A broken socket is handled by the next read.
+        // Ignore a write error, because the next read detects the broken socket.
         let is_flushed = conn.pipe.flush().unwrap_or(true);
         if conn.state == State::Open {
             let _ = self.poll.modify(conn.pipe.socket(), slot, !is_flushed);

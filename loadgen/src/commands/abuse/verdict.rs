@@ -44,7 +44,7 @@ impl Findings {
                 violations.push(format!("{name}: {} requests of good clients failed", phase_stats.errors()));
             }
         }
-        // If loadgen itself fell behind schedule, the latencies do not reflect the servers.
+        // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, they do not reflect the servers.
         if problems.invalid.is_empty() {
             violations.extend(
                 CHECKED_PHASES

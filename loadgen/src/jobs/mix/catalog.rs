@@ -6,7 +6,7 @@ use crate::load::pool::consul::ConsulRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Request};
 use crate::load::run::RunError;
 
-/// Each instance has `CHECKS` checks.
+/// Registers and deregisters one service instance per client. Each instance has `CHECKS` health checks.
 pub struct CatalogWorkload<const CHECKS: usize> {
     /// Whether each client's instance is registered.
     is_registered: Vec<bool>,

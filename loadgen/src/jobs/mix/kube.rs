@@ -120,7 +120,8 @@ impl<T: ClientProtocol, W: TrafficProfile> MixedWorkload<T> for KubeWorkload<W> 
         };
         let keys: Vec<String> = (0..objects).map(|object| kube.key(object)).collect();
         ctx.create_keys(first_client, objects, |index| keys[index].clone())?;
-        // A conditional write that fails returns the current revision.
+        // Learn each object's revision from a conditional write that is meant to fail, because the failure returns the current
+        // revision.
         for (object, key) in keys.iter().enumerate() {
             kube.revisions[object] = ctx.query_number(
                 first_client,

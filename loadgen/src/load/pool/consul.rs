@@ -17,9 +17,9 @@ const TTL_S: u64 = 600;
 #[derive(Clone, Debug)]
 enum ResponseKind {
     Plain,
-    /// Like `Plain`, but 404 is an error.
+    /// Only the status matters, as with `Plain`, but 404 counts as an error.
     Renewal,
-    /// The value is the length of the returned list.
+    /// The body is a JSON list. `Event::Done` reports its length as `value`.
     Count,
     /// The body contains the id of the new session.
     Session,
@@ -100,7 +100,7 @@ impl ClientProtocol for ConsulClient {
                 put(format!("kv/{key}?acquire={}", self.session), self.value.clone(), ResponseKind::Boolean)
             }
             Request::Create { key, ephemeral: false } | Request::Put(key) => {
-                // Writing an unchanged value would not wake blocking queries.
+                // Flip a bit, because writing an unchanged value would not wake blocking queries.
                 if let Some(first) = self.value.first_mut() {
                     *first ^= 1;
                 }
@@ -160,7 +160,7 @@ impl ClientProtocol for ConsulClient {
                     ("GET", format!("health/service/{service}?passing&stale"), None, ResponseKind::Count)
                 }
                 ConsulRequest::CreateSession(ttl_s) => {
-                    // Without a delay the lock is free as soon as its session ends.
+                    // Set `LockDelay` to 0, so that a lock is free as soon as its session ends.
                     let body = json!({ "TTL": format!("{ttl_s}s"), "Behavior": "delete", "LockDelay": "0s" });
                     put("session/create".into(), body.to_string().into(), ResponseKind::Session)
                 }

@@ -23,7 +23,7 @@ enum ResponseKind {
     Grant,
     Lock,
     CompareAndSwap,
-    /// The value is the TTL that a lease was granted.
+    /// The response to a lease grant. `Event::Done` reports the granted TTL as `value`.
     GrantedTtl,
     /// Records, which are counted as they arrive.
     Records {
@@ -70,7 +70,7 @@ pub struct EtcdClient {
     watches: HashMap<u64, WatchMode>,
     keep_alive: BidiStream,
     lease: u64,
-    /// The revision of the last page.
+    /// The revision that the last page of a list reported. The next page is read at this revision.
     page_revision: u64,
 }
 
@@ -350,7 +350,7 @@ impl EtcdClient {
                     Event::KeyChanged { key_number: number, revision, is_deleted }
                 }));
             }
-            None => {} // Sent before the server knew of the cancellation.
+            None => {} // The server sent these events before it saw the cancellation.
         }
         Ok(())
     }

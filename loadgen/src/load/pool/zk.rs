@@ -41,7 +41,7 @@ impl ClientProtocol for ZkClient {
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
         let kind = match request {
-            // The handshake has already opened the session.
+            // A ping serves both requests, because the handshake has already opened the session.
             Request::OpenSession | Request::KeepAlive => return self.ping(Some(tag), out),
             Request::Create { .. } | Request::Acquire(_) => CREATE,
             Request::Put(_) => SET_DATA,

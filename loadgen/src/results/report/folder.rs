@@ -168,8 +168,8 @@ impl ResultsFolder {
 
 /// The file with the verdicts of a comparison.
 pub const VERDICTS_FILE: &str = "compare.json";
-/// The round names of the A/A runs that estimate noise. They are excluded from medians. If only one exists, it is paired with
-/// round 1.
+/// The names of the rounds that measure the same system twice to estimate noise. They are excluded from medians. If only one
+/// exists, it is paired with round 1.
 pub const NOISE_ROUNDS: [&str; 2] = ["noise-1", "noise-2"];
 
 impl Cell {

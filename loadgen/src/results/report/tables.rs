@@ -112,7 +112,7 @@ pub fn readme(folder: &ResultsFolder) -> String {
     text
 }
 
-/// A workload's cells with at least one run, even a failed one.
+/// Returns a workload's cells that have at least one run, even a failed one. A cell holds the runs of one system.
 fn cells_with_runs<'a>(folder: &'a ResultsFolder, workload: &str) -> impl Iterator<Item = &'a Cell> {
     let cells = folder.series.systems.iter().filter_map(move |system| folder.cell(workload, system));
     cells.filter(|cell| !cell.runs.is_empty() || !cell.failed_rounds.is_empty())
@@ -133,7 +133,8 @@ pub fn cell_flags(cell: &Cell) -> String {
     let any_round = |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
     let has_entries =
         |field: &'static str| move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty());
-    // The ceiling is measured once for a series; every round is compared with it.
+    // The ceiling is the client's rate against a null server. It is measured only once, so every round is compared with that
+    // value.
     let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
     let is_client_bound = ceiling.is_some_and(|ceiling| {
         cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)

@@ -10,7 +10,7 @@ use crate::wire::access::SecurityConfig;
 
 const BODY_MAX: usize = 16 << 20;
 
-/// `T` is the caller's per-request context, which is returned with the response.
+/// A pipelined connection to a Consul agent. `T` is the caller's per-request context, which is returned with the response.
 pub struct AgentConnection<T> {
     /// The HTTP version and the headers that follow each request's method and target.
     common_headers: Vec<u8>,

@@ -210,7 +210,7 @@ impl GrpcConnection {
         }
         put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
         match self.access.user.clone() {
-            // The connection becomes ready only when the token arrives.
+            // Authenticate first. The connection becomes ready only when the response delivers the token.
             Some((name, password)) if !self.ready && self.auth_call.is_none() => {
                 let stream = self.call(HeaderField::Authenticate, &auth_request(&name, &password), true, out);
                 self.auth_call = Some((stream, Vec::new()));

@@ -96,7 +96,8 @@ impl Session {
             return Err(DecodeError("the server does not answer as ZooKeeper does".into()));
         }
         if i32_at(frame, 4) <= 0 {
-            // The next `handshake` requests a new session.
+            // A timeout of 0 or less means that the session has expired. Forget it, so that the next `handshake` requests a new
+            // session.
             (self.id, self.password) = (0, [0; 16]);
             return Err(DecodeError("the session has expired".into()));
         }

@@ -14,7 +14,7 @@ use crate::records::parse_fields;
 use crate::reply::Reply;
 use crate::request::Request;
 
-/// Ordered from best to worst.
+/// The health of a check or a service, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     Passing,

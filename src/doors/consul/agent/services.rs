@@ -28,7 +28,7 @@ use crate::reply::Reply;
 use crate::request::Request;
 use crate::schema::{self, decode};
 
-/// The maximum number of checks in one registration. All of them are converted in one turn.
+/// The maximum number of checks in one registration. The limit bounds the work of the turn that parses them all.
 const CHECKS_MAX: usize = 256;
 
 /// A validated registration of a service.

@@ -41,7 +41,7 @@ fn decode_go_time(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*seconds).checked_sub(GO_EPOCH_OFFSET_S)? * 1000 + u64::from(nanos) / 1_000_000)
 }
 
-/// Writes a policy, role or token. `key` is its table key: a byte for the kind, then the id.
+/// Writes an ACL record of any kind in Consul's snapshot format. `key` is its table key: a byte for the kind, then the id.
 pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
     let Some((kind, id)) = key.split_first() else { return };
     let id: &Id = id.try_into().unwrap_or(&[0; 16]);
@@ -63,7 +63,7 @@ pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
     }
 }
 
-/// Appends the operations that restore a policy, role or token. Returns `None` if the record is invalid.
+/// Appends the operations that restore an ACL record of the given kind. Returns `None` if the record is invalid.
 pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> Option<()> {
     let object = value.to_json();
     let fields = object.as_object()?;

@@ -120,7 +120,7 @@ impl Importer {
         let session = holder.filter(|_| self.with_sessions);
         let (flags, lock_index) = (number("Flags"), number("LockIndex"));
         self.set_indexes(number("CreateIndex"), number("ModifyIndex"));
-        // Acquiring the lock increments `LockIndex` again.
+        // A locked key is restored with `Verb::Lock`, which increments `LockIndex`. Subtract one to compensate.
         let lock_index = lock_index - u64::from(session.is_some() && lock_index > 0);
         let entry = Entry { flags, lock_index, session, value: value.get("Value").as_bytes(), ..Entry::default() };
         let verb = if session.is_some() { Verb::Lock } else { Verb::Set };

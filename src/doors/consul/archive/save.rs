@@ -216,7 +216,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     put_json(out, &value);
 }
 
-/// Writes an entry directly, because keys and values may hold bytes that JSON cannot.
+/// Writes a key-value entry as MessagePack. Unlike other records it bypasses JSON, which cannot hold arbitrary bytes.
 fn put_key(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     out.push(KEY);
     put_map_header(out, 7);

@@ -66,7 +66,8 @@ impl Dns {
         }
     }
 
-    /// Derives the ids of forwarded queries from `secret` instead of the seed, which the order of answers reveals.
+    /// Derives the message ids of forwarded queries from `secret`. The seed is unsafe for this purpose, because it also shuffles
+    /// the answers, whose order reveals it.
     pub fn with_secret(self, secret: &[u8]) -> Dns {
         Dns { recursors: Recursors::new(secret), ..self }
     }
@@ -300,7 +301,7 @@ impl Door for Dns {
     fn on_serving_changed(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
 
     fn memory_usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
-        Usage::default() // A session holds one question of a few hundred bytes.
+        Usage::default() // Negligible: one question of a few hundred bytes.
     }
 
     fn on_closed(&mut self, _: &mut Session, _: ConnId) {}

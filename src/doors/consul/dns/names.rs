@@ -52,7 +52,7 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
     let is_local = datacenter.eq_ignore_ascii_case(&config.datacenter);
     (is_local || config.datacenters.remote_names().any(|other| other == datacenter)).then_some(())?;
     let last = prefix.last()?;
-    // The form of RFC 2782. The protocol is treated as a tag, except for `_tcp`.
+    // Recognize `_NAME._PROTOCOL`, the form of RFC 2782. The protocol is treated as a tag, except for `_tcp`.
     let srv_labels = match prefix {
         [name, second] => name.strip_prefix('_').zip(second.strip_prefix('_')),
         _ => None,

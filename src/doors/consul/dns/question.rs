@@ -91,7 +91,8 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
             let (option, tail) = tail.split_at_checked(u16::from_be_bytes([head[2], head[3]]).into())?;
             rest = tail;
             if head.starts_with(&SUBNET) && echo.len() == OPTIONS_OFFSET {
-                // Family, source prefix, scope prefix, address. Scope 0 means that the answer is valid for all networks.
+                // Echo the client subnet option (family, source prefix, scope prefix, address) with scope 0, which means that the
+                // answer is valid for all networks.
                 let ([_, _, length, _], address) = option.split_first_chunk().filter(|_| option.len() <= 20)?;
                 echo.extend_from_slice(head);
                 echo.extend_from_slice(&[option[0], option[1], *length, 0]);

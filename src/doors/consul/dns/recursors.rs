@@ -64,7 +64,7 @@ impl PendingQuery {
 fn build_query(name: &Name<Vec<u8>>, question: &Question) -> Vec<u8> {
     let mut builder = MessageBuilder::new_vec().question();
     builder.header_mut().set_rd(true);
-    // Many servers do not answer ANY queries in full.
+    // Ask for A instead of ANY, because many servers do not answer ANY queries in full.
     let rtype = if question.rtype == Rtype::ANY { Rtype::A } else { question.rtype };
     builder.push((name, rtype, question.class)).expect("a Vec has no size limit");
     let mut builder = builder.additional();
@@ -77,7 +77,7 @@ fn build_query(name: &Name<Vec<u8>>, question: &Question) -> Vec<u8> {
 }
 
 pub struct Recursors {
-    /// Message ids are signatures of a counter, so that earlier ids reveal nothing about the next.
+    /// The key for generating message ids. Each id is an HMAC of `id_counter`, so that earlier ids reveal nothing about the next.
     id_key: hmac::Key,
     id_counter: u64,
     /// The queries in flight, by upstream message id.

@@ -14,14 +14,14 @@ type Object = Map<String, Value>;
 
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// `replace_checks` removes the service's other checks.
+    /// Registers a service with its checks. If `replace_checks` is set, the service's other checks are removed.
     RegisterService {
         id: String,
         body: Object,
         checks: Vec<Object>,
         replace_checks: bool,
     },
-    /// The body has the fields `CheckID` and `ServiceID`.
+    /// Registers a check. The object always has the fields `CheckID` and `ServiceID`.
     RegisterCheck(Object),
     DeregisterService(String),
     DeregisterCheck(String),
@@ -40,7 +40,7 @@ fn normalize_check(object: Object, id: &str, service: &str) -> Object {
 }
 
 impl Change {
-    /// Parses a `PUT` with this decoded path. Returns `None` for other requests.
+    /// Parses a `PUT` request, whose `path` is already decoded. Returns `None` if the request changes no registration.
     pub fn parse(path: &str, query: &str, body: &[u8]) -> Result<Option<Change>, ApiError> {
         let change = match path.strip_prefix("/v1/agent/").and_then(|rest| rest.split_once('/')) {
             Some(("service", "register")) => {

@@ -22,7 +22,7 @@ use crate::schema;
 #[derive(Debug, PartialEq)]
 pub struct Call {
     pub path: String,
-    /// The token of the registration. `None` selects the agent's own.
+    /// The ACL token with which the service or check was registered. `None` selects the agent's own token.
     pub token: Option<String>,
     pub body: Value,
 }
@@ -146,7 +146,8 @@ impl Registry {
         for body in checks {
             let mut new = Entry { body, ..new_entry() };
             let id = new.text("CheckID").to_ascii_lowercase();
-            // Clients repeat their registrations, which must not postpone the probes.
+            // Keep the probe schedule and the last result of an unchanged check. Clients repeat their registrations, and a repeat
+            // must not postpone the probes.
             if let Some(old) = self.checks.remove(&id).filter(|old| old.body == new.body) {
                 (new.watch, new.result) = (old.watch, old.result);
             }

@@ -102,8 +102,8 @@ impl HttpProbe {
                 out.push_str(&format!("{name}: {default}\r\n"));
             }
         }
-        // The marker header precedes the check's own headers, so they cannot override it. `Connection: close` keeps a server from
-        // parsing the body as a second, unmarked request.
+        // `CHECK_HEADER` marks the request as a health check. It precedes the check's own headers, so they cannot override it.
+        // `Connection: close` keeps a server from parsing the body as a second, unmarked request.
         out.push_str(&format!("{CHECK_HEADER}: 1\r\n"));
         for (name, value) in self.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Host")) {
             out.push_str(&format!("{name}: {value}\r\n"));

@@ -23,7 +23,7 @@ pub struct ProbePlan {
     pub protocol: Protocol,
     pub interval: Nanos,
     pub timeout: Nanos,
-    /// See `Registrant::is_local`.
+    /// Whether the client that registered the check may probe the server's loopback addresses. See `Registrant::is_local`.
     pub is_local: bool,
     /// A hash of the token that registered the check, or else of the name of its node.
     pub client: u64,
@@ -46,7 +46,7 @@ fn is_localhost(host: &str) -> bool {
 }
 
 fn parse_headers(object: &Map<String, Value>) -> Vec<(String, String)> {
-    // Checks stored by release 0.3.0 may have headers of any size.
+    // Ignore oversized headers. Checks stored by release 0.3.0 may have headers of any size.
     let entries =
         object.get("Header").filter(|entries| headers_fit(entries)).and_then(Value::as_object).into_iter().flatten();
     let expand = |(name, values): (&String, &Value)| {
@@ -61,7 +61,8 @@ fn parse_headers(object: &Map<String, Value>) -> Vec<(String, String)> {
 }
 
 impl ProbePlan {
-    /// `address` is the address of the check's node. `is_local_node` is true if that node is this server's.
+    /// Parses the JSON fields in `probe`. `node` and `address` are the name and address of the check's node. `is_local_node` is
+    /// true if that node is this server's.
     pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
         let object = parse_fields(probe);
         let string = |name| text(&object, name).unwrap_or_default().to_owned();

@@ -51,7 +51,7 @@ impl CheckTracker {
             next_probe_at,
             in_flight: None,
             cancel_guard: CancelGuard::default(),
-            // The first result takes effect at once.
+            // Start both counters at their thresholds, so that the first result takes effect at once.
             successes: plan.success_threshold,
             failures: plan.critical_threshold,
             plan,
@@ -136,7 +136,8 @@ impl CheckTracker {
         }
     }
 
-    /// A host is marked critical only if it has responded before.
+    /// Returns the status of a host check, or `None` to leave it unchanged. A host becomes critical only if it has responded
+    /// before and has since been silent for `HOST_TIMEOUT`.
     fn host_status<'a>(&mut self, now: Nanos, status: &'a str, output: &str) -> Option<&'a str> {
         if status != CRITICAL {
             self.last_seen = now;

@@ -66,7 +66,8 @@ impl Session {
                 return self.reject(cx, &ApiError::new(500, text));
             }
         }
-        // Checking permissions requires the state.
+        // With ACLs, checking permissions requires a read of the state. Only a public route with a `Local` handler skips that
+        // read.
         let is_public = request.route.permission.0 == Resource::Public && matches!(action, Action::Local(_));
         match action {
             Action::Read(_) => self.read_state(cx, request, consistency),
@@ -180,7 +181,7 @@ impl Session {
         };
         let context = match authorized {
             Ok(context) => context,
-            // The token may have just been created through another node.
+            // Retry before rejecting, because the local state may lack a token that was just created through another node.
             Err(error)
                 if !request.is_retry && (error.text == ACL_NOT_FOUND || matches!(action, Action::Refresh(_))) =>
             {
@@ -257,7 +258,8 @@ impl Session {
                     let restore = Restore::new(request, upload, &context, state, new_id);
                     self.continue_upload(cx, restore.into());
                 }
-                // Uploads are recognized by their literal path, before the body is read.
+                // The body was not set aside as an upload. The session recognizes uploads by their literal path, before it reads
+                // the body.
                 None => self.reject(cx, &ApiError::new(400, "upload snapshots to the exact path /v1/snapshot")),
             },
             (Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore, None) => {

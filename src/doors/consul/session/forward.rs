@@ -24,7 +24,7 @@ pub fn destination(cx: &mut Cx<'_>, request: &Request, datacenters: &Datacenters
     let from_body = || {
         cx.spend(request.body.len() * JSON_BYTE_COST);
         if crate::json::parsed_size(&request.body) > PARSED_MAX {
-            return None; // The handler rejects it.
+            return None; // The local handler will reject this oversized body.
         }
         let object = schema::decode(&request.body).ok()?;
         schema::text(&object, "Datacenter").ok().filter(|name| !name.is_empty()).map(str::to_owned)

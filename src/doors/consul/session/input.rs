@@ -131,7 +131,7 @@ impl Session {
         cx.spend((pattern::compile_count() - compiled_count) * quorate_base::work::TURN_BUDGET);
     }
 
-    /// Delivers a group's result to this connection's blocking query.
+    /// Delivers the result that a group of identical blocking queries shares, if this connection's query is still in that group.
     pub(crate) fn on_group_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, group: u32, result: &SharedResult) {
         if !matches!(self.pending, Pending::Blocked(own_group, _) if own_group == group) {
             return;

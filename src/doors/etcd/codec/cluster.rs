@@ -8,8 +8,8 @@ use quorate_wire::protobuf::{put_bytes, put_field, put_message, put_number};
 
 use crate::codec::records::{Header, member_id};
 
-/// Appends all members as field `field`. `scheme` is the scheme of their peer URLs, and `announcements` is the core realm's
-/// reply.
+/// Appends all members as protobuf field `field`. `scheme` is the scheme of their peer URLs. `announcements` is the core realm's
+/// reply with each member's name and client URLs.
 pub fn put_members(out: &mut Vec<u8>, field: u8, cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) {
     let cluster = Header::new(cluster_view).cluster;
     for member in &cluster_view.members {
@@ -30,7 +30,7 @@ pub fn put_member(out: &mut Vec<u8>, cluster: u64, member: &Member, scheme: &str
     put_number(out, 5, u64::from(!member.is_voter));
 }
 
-/// The members bucket of a snapshot. A restore discards it.
+/// Encodes the `members` bucket of an etcd snapshot file. A restore of the snapshot discards this bucket.
 pub fn members_bucket(cluster_view: &ClusterView) -> Vec<KeyValue> {
     let cluster = Header::new(cluster_view).cluster;
     let member = |member: &Member| records::Member {

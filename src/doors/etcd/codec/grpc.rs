@@ -103,7 +103,8 @@ refusals! {
     TIMED_OUT UNAVAILABLE "request timed out"
 }
 
-/// The error for a gateway request with a client certificate, which does not authenticate such requests.
+/// The error for a request to the JSON gateway that comes with a client certificate. A certificate cannot authenticate a gateway
+/// request.
 pub const COMMON_NAME_IGNORED: Rejection = Rejection {
     code: code::INVALID_ARGUMENT,
     text: Cow::Borrowed(
@@ -114,7 +115,7 @@ pub const COMMON_NAME_IGNORED: Rejection = Rejection {
 impl From<Status> for Rejection {
     fn from(status: Status) -> Rejection {
         match status {
-            Status::KeyLength => EMPTY_KEY, // The door rejects overlong keys before the realm sees them.
+            Status::KeyLength => EMPTY_KEY, // The key must be empty, because the door rejects overlong keys earlier.
             Status::KeyNotFound => KEY_NOT_FOUND,
             Status::ValueProvided => VALUE_PROVIDED,
             Status::LeaseProvided => LEASE_PROVIDED,

@@ -17,7 +17,8 @@ const SERIALIZABLE_READ: &str = "serializable_read";
 const LINEARIZABLE_READ: &str = "linearizable_read";
 const NON_LEARNER: &str = "non_learner";
 const LIVEZ_CHECKS: &[&str] = &[SERIALIZABLE_READ];
-/// Checks for the `CORRUPT` alarm, which only an operator raises. A node that detects corruption repairs its data or stops.
+/// The name of the check that fails while the `CORRUPT` alarm is active. Only an operator raises that alarm, because a node that
+/// detects corruption repairs its data or stops.
 const DATA_CORRUPTION: &str = "data_corruption";
 const READYZ_CHECKS: &[&str] = &[DATA_CORRUPTION, SERIALIZABLE_READ, LINEARIZABLE_READ, NON_LEARNER];
 

@@ -113,7 +113,8 @@ impl RangeOptions {
 
     /// Converts the options into the parameters of the first query to the realm.
     pub fn range_params(&self) -> RangeParams {
-        // One extra record shows whether there are more. Without a sort order, etcd applies the limit before it sorts.
+        // The realm can apply the limit if the records are sorted by key. It can also do so without a sort order and filters,
+        // because etcd then applies the limit before it sorts. Ask for one extra record, to learn whether there are more.
         let can_limit = self.sort_target == sort_target::KEY || self.sort_order == 0 && !self.has_filters();
         let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
         let is_descending = self.sort_target == sort_target::KEY && self.sort_order == DESCEND;
@@ -135,7 +136,8 @@ impl RangeOptions {
         }
     }
 
-    /// Converts the request into a transaction step. A step is never split, and only revision 0 means the newest.
+    /// Converts the request into a transaction step, which the realm reads in one piece. Unlike `range_params`, this keeps a
+    /// negative revision, because only 0 means the newest revision in a transaction.
     pub fn to_txn_step(self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
         let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.range_params();

@@ -1,4 +1,4 @@
-//! Parses key requests: a path, and parameters in the URL and the body.
+//! Parses the key requests of the v2 API: a path, and parameters in the URL and the body.
 
 use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
@@ -145,7 +145,7 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let path = normalize_path(path)?;
     let (prev_index, wait_index) = (form.get_u64("prevIndex", 203)?, form.get_u64("waitIndex", 203)?);
     let is_recursive = form.is_true("recursive")?;
-    form.is_true("sorted")?; // Results are always sorted.
+    form.is_true("sorted")?; // Only validate this parameter, because results are always sorted.
     let (is_wait, is_dir) = (form.is_true("wait")?, form.is_true("dir")?);
     let (is_quorum_read, is_stream) = (form.is_true("quorum")?, form.is_true("stream")?);
     if is_wait && verb != "GET" {

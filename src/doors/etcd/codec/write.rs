@@ -56,7 +56,7 @@ pub fn parse_delete(message: &[u8]) -> Result<Delete, Rejection> {
     Ok(delete)
 }
 
-/// Adds the number of compares and operations to `steps`, even if it fails.
+/// Parses a `TxnRequest`. Adds the number of its compares and operations to `steps`, even if parsing fails.
 pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Rejection> {
     let mut nodes = Vec::new();
     parse_node(message, TXN_MAX, &mut nodes, steps)?;
@@ -206,7 +206,8 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
     // Versions and revisions are never negative. Lease ids can be.
     let is_negative = target != 4 && (number as i64) < 0;
     let (op, target) = match target {
-        3 if !(0..=3).contains(&result) => (CompareOp::NotEqual, Target::Version(0)), // An absent key fails any value test.
+        // An unknown operator passes, but a value test still needs the key to exist.
+        3 if !(0..=3).contains(&result) => (CompareOp::NotEqual, Target::Version(0)),
         _ if !(0..=3).contains(&result) => constant_compare(true),
         3 => (op, Target::Value(value.bytes().to_vec())),
         4 => (op, Target::Lease(number)),
@@ -219,7 +220,7 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
     Ok(Compare { key: key.to_vec(), end: end.to_vec(), op, target })
 }
 
-/// A comparison with a constant result. It compares with a version that no key has.
+/// Builds a comparison that always yields `result`, by comparing with a version that no key has.
 fn constant_compare(result: bool) -> (CompareOp, Target) {
     (if result { CompareOp::NotEqual } else { CompareOp::Equal }, Target::Version(u64::MAX))
 }

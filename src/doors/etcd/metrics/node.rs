@@ -38,7 +38,7 @@ pub struct Scrape {
 }
 
 impl Scrape {
-    /// `totals` is the realm's reply to `Query::Totals`.
+    /// Captures the node's state. `totals` is the realm's reply to `Query::Totals`.
     pub fn new(cluster_view: &ClusterView, applied_index: u64, mut totals: &[u8]) -> Scrape {
         let reply = Reply::decode(&mut totals);
         let fields = Totals::new(reply.map_or(&[], |reply| reply.body));

@@ -17,7 +17,8 @@ use crate::state::session::Session;
 /// The turn budget charged for verifying a signature, in equivalent bytes of output.
 const SIGNATURE_COST: usize = 64 << 10;
 
-/// No simple token is this long, so the realm needs only this much of a token to reject it.
+/// Tokens are truncated to this length for a lookup. Every valid simple (non-JWT) token is shorter, so the realm still rejects a
+/// truncated one.
 const TOKEN_MAX: usize = 128;
 /// The maximum size of a login request.
 const LOGIN_MAX: usize = 4 << 10;
@@ -91,7 +92,8 @@ pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> Result
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
     }
-    // Only root may set a password, whoever it is for.
+    // `None` means that the request sets a password. Only root may do that, for any user, so an empty password change can stand
+    // in for the request.
     Ok(parse_auth_op(door, method, message)
         .unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }

@@ -108,7 +108,8 @@ impl Session {
                 return Ok(());
             }
             Method::TimeToLive => {
-                // An empty command brings the realm's clock up to date.
+                // Write an empty command first. It advances the realm's clock, so the query reports the lease's current remaining
+                // time.
                 let write = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
                 let query = lease_query(message, Vec::new());
                 cx.read_after(RealmId::Kv, write, token, |out| out.extend_from_slice(&query));
@@ -256,7 +257,8 @@ impl Session {
             _ => match method {
                 Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
-                // Lease 0 does not exist, so "not found" means that the user is valid.
+                // The query for lease 0 only checks the user. That lease never exists, so "not found" means that the user is
+                // valid.
                 Method::MemberList => {
                     let status = Reply::decode(&mut &bytes[..]).ok_or(malformed_reply())?.status;
                     if !matches!(status, Status::Ok | Status::LeaseNotFound) {
@@ -349,7 +351,7 @@ impl Session {
             _ => None,
         };
         if let Some(history_scan) = history_scan {
-            // A snapshot starts by copying all leases and users.
+            // Charge a whole turn, because a snapshot starts by copying all leases and users.
             cx.spend(quorate_base::work::TURN_BUDGET);
             self.start_history_scan(cx, stream, history_scan);
             return Ok(());

@@ -89,7 +89,7 @@ impl Session {
         }
     }
 
-    /// Runs one step of the `Measure` or `Collect` pass. Returns true when the call has ended.
+    /// Runs one step of the `Measure` pass, which computes the length of the response. Returns true when the call has ended.
     fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let (options, mut length, mut scratch) = (scan.options, 0, Vec::new());
         // Sorting has measured the records already.
@@ -182,7 +182,8 @@ impl Session {
         self.conn().metrics.on_response(Method::Range);
         self.send_http_head(cx, stream, 200, JSON, None);
         if let Some(call) = self.conn().server.call_mut(stream) {
-            // The request timeout does not cover the time that the client needs to read.
+            // Extend the deadline, because the ordinary request timeout does not allow for the time that the client needs to
+            // read.
             (call.headers_sent, call.deadline) = (true, scan.started_at.plus(SCAN_TIMEOUT));
         }
     }

@@ -1,7 +1,8 @@
 //! Checks the permission for a call before the call writes to the log.
 //!
-//! A precheck costs a linearizable read. A user who may write some key could fill the log anyway. After one precheck, such a user's
-//! writes on that connection therefore need no other, until a call is denied or a user or role changes.
+//! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A user who may write any key at
+//! all could fill the log anyway. After one precheck, such a user's writes on that connection therefore skip it, until a call is
+//! denied or a user or role changes.
 
 use quorate_base::Nanos;
 use quorate_door::{Cx, WriteHeader};
@@ -82,7 +83,8 @@ impl Session {
             return self.execute(door, cx, stream, method, message);
         }
         if method == Txn {
-            // The check parses the request, in which a step takes at least five bytes.
+            // Charge for parsing the transaction. Each step takes at least five bytes, so the message length bounds the number of
+            // steps.
             cx.spend((message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST);
         }
         let (kind, payload) = build_command(door, method, message)?;

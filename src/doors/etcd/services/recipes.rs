@@ -66,7 +66,8 @@ fn parse(method: Method, message: &[u8]) -> Recipe {
     recipe
 }
 
-/// The first write of a call other than `Leader` and `Observe`.
+/// Returns the first write that a lock or election call makes. `Leader` and `Observe` only read, so they do not use this
+/// function.
 pub(super) fn first_write(method: Method, message: &[u8]) -> Result<Op, Rejection> {
     let mut recipe = parse(method, message);
     Ok(match method {

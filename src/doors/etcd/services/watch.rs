@@ -20,14 +20,16 @@ use crate::state::watches::{DeferredResponse, WatchState};
 /// The maximum size of a fragment of a watch response.
 const FRAGMENT_SIZE_MAX: usize = 2 << 20;
 
-/// Token bits that identify the purpose of a totals query. With `TOKEN_COMPACTED`, the low bits hold a watch number.
+/// Token bits that identify the purpose of a `Query::Totals`, which fetches the revisions for a watch response. With
+/// `TOKEN_COMPACTED`, the low bits hold a watch number.
 const TOKEN_COMPACTED: u64 = 1 << 62;
 const TOKEN_TICK: u64 = 1 << 61;
 const TOKEN_DEFERRED: u64 = 1 << 60;
 pub(crate) const TOKEN_WATCH_MASK: u64 = TOKEN_COMPACTED | TOKEN_TICK | TOKEN_DEFERRED;
 
 impl Session {
-    /// Handles the end of the internal watch, for example after a compaction. The call rescans and opens a new watch.
+    /// Handles the end of the watch on which a lock or election call waits, for example after a compaction. The call rereads the
+    /// contenders' keys and opens a new watch.
     pub(crate) fn on_recipe_watch_ended(&mut self, cx: &mut Cx<'_>, stream: u32) {
         if let Some(call) = self.conn().server.call_mut(stream)
             && let Phase::Recipe(recipe) = &mut call.phase
@@ -37,7 +39,7 @@ impl Session {
         self.wake_recipe(cx, stream);
     }
 
-    /// Rescans the keys after a watched key has changed.
+    /// Makes a lock or election call reread the contenders' keys after a watched key has changed.
     pub(crate) fn wake_recipe(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let Some(call) = self.conn().server.call_mut(stream) else { return };
         cx.user = call.user;
@@ -216,7 +218,8 @@ impl Session {
                     })
                 }
                 Some(DeferredResponse::Progress { stream, last_number }) => {
-                    // The client applies the revision to all confirmed watches, including those confirmed after its request.
+                    // The client applies the revision to all confirmed watches, including those confirmed after its request. All
+                    // of them must therefore have caught up before the response is sent.
                     let watches = &self.conn().watches;
                     let is_covered = |number: &u64| *number <= last_number || watches.by_number[number].is_created;
                     let ids = watches.ids.range((stream, i64::MIN)..=(stream, i64::MAX));
@@ -330,7 +333,7 @@ fn parse_create(message: &[u8]) -> CreateRequest<'_> {
     create
 }
 
-/// Queries the totals. The reply arrives after the events of all revisions that it covers.
+/// Queries the current revision and the compaction revision. The reply arrives after the events of all revisions that it covers.
 fn read_revision(cx: &mut Cx<'_>, token: u64) {
     cx.user = ops::INTERNAL_USER;
     read_totals(cx, Consistency::Local, token);
@@ -343,7 +346,8 @@ impl Watcher for Session {
         &mut self.watch_set
     }
 
-    /// A slow reader of one stream blocks only that stream.
+    /// Whether the connection, or the stream of watch `number`, has too much unsent output. A slow reader of one stream blocks
+    /// only that stream.
     fn is_full(&mut self, cx: &mut Cx<'_>, number: u64) -> bool {
         let conn = self.conn();
         let stream = || conn.watches.by_number.get(&number).map_or(0, |watch| watch.stream);

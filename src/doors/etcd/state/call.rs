@@ -32,7 +32,7 @@ pub(crate) struct Call {
     pub is_half_closed: bool,
     /// The number of lease renewals on a keep-alive stream that await a response.
     pub pending_renewals: u32,
-    /// The leases of those that wait for a precheck. That of the first is pending.
+    /// The lease ids of the renewals that wait for a permission check. Only the check of the first is in progress.
     pub unchecked_renewals: VecDeque<u64>,
     /// The next watch id to assign on a watch stream.
     pub next_watch_id: i64,
@@ -66,7 +66,7 @@ pub(crate) enum Phase {
     RangeScan(Box<RangeScan>),
     HistoryScan(Box<HistoryScan>),
     Recipe(Box<Recipe>),
-    /// The caller has passed the permission check. The call awaits the members' announcements.
+    /// The caller has passed the permission check. The call awaits the members' names and client URLs.
     Authorized,
     /// The call awaits the leader's verdict on a membership change.
     MemberChange(Box<PendingChange>),
@@ -82,7 +82,7 @@ pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     }
 }
 
-/// A membership change that was sent to the leader, and the members' announcements for the response.
+/// A membership change that was sent to the leader. `announcements` holds the members' names and client URLs for the response.
 pub struct PendingChange {
     pub change: MemberChange,
     pub announcements: Vec<u8>,

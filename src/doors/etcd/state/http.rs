@@ -22,9 +22,9 @@ pub(crate) struct HttpStream {
 pub enum Route {
     /// An immediate response: status, content type and body.
     Immediate(u16, &'static str, String),
-    /// A health check, which responds after a read of the totals.
+    /// A health check. It responds after `Query::Totals` has returned the active alarms.
     Probe(Probe),
-    /// The metrics page, rendered after a read of the totals.
+    /// The metrics page. It is rendered after `Query::Totals` has returned the store's statistics.
     Metrics,
     /// A gateway call. `headers_sent` is set once the headers are sent. `response` holds a unary response until the call ends.
     Call { call: GatewayRoute, headers_sent: bool, response: Option<String> },

@@ -42,7 +42,8 @@ pub struct RangeScan {
     pub encoded_len: u64,
     /// The fields that follow the records in `Pass::Write`.
     pub tail: Vec<u8>,
-    /// For an order other than by key: the records, and whether they are still being collected. The passes begin afterwards.
+    /// The sorted records, if the request asks for an order other than by key. `is_sorting` is true while they are being
+    /// collected; `pass` begins afterwards.
     sorted: SortedRecords,
     pub is_sorting: bool,
 }
@@ -158,7 +159,7 @@ impl RangeScan {
         self.resume_key.is_none()
     }
 
-    /// Sorts the next part of the range into the earlier ones.
+    /// Scans the next part of the range and adds its records to `sorted`.
     pub fn sort_part(&mut self) {
         let (options, mut sorted, mut encoded) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
         let is_last = self.scan_part(quorate_base::work::TURN_BUDGET, |record| {

@@ -120,7 +120,8 @@ impl OrphanedKey {
         cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| out.extend_from_slice(&payload));
     }
 
-    /// Only the planted bug `CleanUpAsServer` calls this.
+    /// Deletes the key unconditionally, with the server's permissions. This is wrong on purpose: only the planted bug
+    /// `CleanUpAsServer` calls it.
     pub fn remove_as_server(self, cx: &mut Cx<'_>) {
         cx.user = ops::INTERNAL_USER;
         let _ = propose(cx, TOKEN_IGNORED, Op::Delete(Delete { key: self.key, ..Delete::default() }));

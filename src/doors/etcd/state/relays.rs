@@ -11,7 +11,7 @@ use quorate_realms::kv::move_state::ForwardedRequest;
 /// Limits on pending requests. Requests beyond these limits fail without being executed.
 const PENDING_MAX: usize = 16 << 10;
 const PENDING_BYTES_MAX: usize = 64 << 20;
-/// The edge keeps a request, and the mover holds it in four forms. Its task has a fixed size.
+/// The memory estimate for a forwarded request: one copy on the edge, four in the mover, and a fixed size for the mover's task.
 const REQUEST_COPIES: usize = 5;
 const TASK_BYTES: usize = 2 << 10;
 

@@ -1,7 +1,7 @@
 //! Batches lease renewals and replicates them through the log.
 //!
-//! Every later leader therefore knows each acknowledged renewal, and a deposed leader cannot acknowledge one. The edge collects
-//! renewals for a short interval and proposes them together. An idle edge proposes a renewal immediately.
+//! Because renewals are in the log, every later leader knows each acknowledged renewal, and a deposed leader cannot acknowledge
+//! one. The edge collects renewals for a short interval and proposes them together. An idle edge proposes a renewal immediately.
 
 use std::collections::BTreeMap;
 

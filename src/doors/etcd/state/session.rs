@@ -42,7 +42,8 @@ pub(crate) struct Connection {
     pub parked: VecDeque<u32>,
     /// Set when a request that cannot be parked has run without an admission permit. Input pauses until a permit is available.
     pub needs_permit: bool,
-    /// The user whose writes need no precheck, and the revision of users and roles for which that holds.
+    /// The user whose writes skip the permission check before the log, and the auth revision at which that user last passed the
+    /// check.
     pub verified_writer: Option<(u32, u64)>,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
@@ -131,7 +132,7 @@ impl Connection {
         self.server.unsent_bytes() + cx.out_len() > 4 * UNSENT_BYTES_MAX
     }
 
-    /// Whether the input must wait for a permit.
+    /// Whether input must pause, either for an admission permit or because the turn's budget is spent.
     pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
         self.needs_permit = self.needs_permit && !cx.can_admit();
         self.needs_permit || cx.has_spent_turn()

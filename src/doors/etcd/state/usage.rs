@@ -46,7 +46,7 @@ impl Session {
 }
 
 fn call_memory(call: &Call) -> MemoryUsage {
-    // A job has a copy of the password.
+    // A queued password job holds a copy of the password, so count the request twice.
     let copies = 1 + usize::from(call.job.is_some());
     let input = copies * call.message.capacity()
         + call.token.as_ref().map_or(0, Vec::capacity)
@@ -55,7 +55,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
     match &call.phase {
         Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
         Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.cursor.memory_bytes() },
-        // A recipe has up to three keys that begin with its name.
+        // A lock or election call holds its name, and up to three keys that begin with that name.
         Phase::Recipe(recipe) => MemoryUsage {
             input: input + size_of::<Recipe>() + 4 * recipe.name.len() + recipe.value.len(),
             output: recipe.leader_scan.as_ref().map_or(0, |scan| scan.oldest.len()),

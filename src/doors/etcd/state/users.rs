@@ -52,7 +52,7 @@ impl IdleTokens {
         USER_CACHE_TTL.min(Nanos(self.ttl.0 / 4))
     }
 
-    /// Whether a token that was issued at least `age` ago has certainly ended.
+    /// Whether a token that was issued at least `age` ago has certainly expired.
     pub fn has_expired(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
         let expiries = self.expiries.lock().expect("the lock is not poisoned");
         age >= self.ttl && expiries.get(token).is_none_or(|expiry| now >= *expiry)

@@ -41,7 +41,8 @@ fn an_unchanged_refresh_is_not_logged() {
     keep_alives.retain(|(_, timer)| *timer != server_timer);
     let [(realm, timer)] = keep_alives[..] else { panic!("the leader hears of it once: {keep_alives:?}") };
     assert!(world.machine.keep_alive(realm, timer, world.now));
-    // The leader's timer had already expired. The acknowledged update must still take effect.
+    // Now the leader reports that the timer had already expired. The update was acknowledged, so the door must write it to the
+    // log.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     world.send_to_edge(EdgeOut::Expired(vec![(RealmId::Catalog as u8, timer)]));
     world.run_until_idle();

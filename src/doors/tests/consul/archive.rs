@@ -133,7 +133,7 @@ fn a_long_record_is_parsed_in_linear_time() {
     assert!(reader.verify().is_err() && start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
 
-/// Staged records occupy every server's catalog until the upload ends.
+/// A stalled upload must be aborted, because its staged records occupy every server's catalog until it ends.
 #[test]
 fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     let mut world = world();

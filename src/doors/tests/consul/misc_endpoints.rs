@@ -225,7 +225,8 @@ fn patterns_are_size_limited_and_compiled_once() {
     assert!(status == 500 && error.starts_with(expected), "{error}");
 }
 
-/// An edge that did not fire the events has not compiled their patterns yet.
+/// An edge that did not fire the events must compile their patterns when it lists them. The test simulates such an edge by
+/// evicting the patterns from the cache.
 #[test]
 fn an_event_list_compiles_its_patterns_over_several_turns() {
     let mut world = world();

@@ -148,7 +148,7 @@ impl Fixture {
         let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
         self.world.send_bytes(self.conn, format!("{head}{body}").as_bytes());
         self.world.run_until_idle();
-        self.world.now.0 += 1_000_000_000; // Renewals are batched after a short delay.
+        self.world.now.0 += 1_000_000_000; // The door batches session renewals, so let their short delay pass.
         self.world.run_until_idle();
         let (status, body, _) = parse(&String::from_utf8_lossy(&self.world.take_bytes(self.conn)));
         (status, body)
@@ -349,7 +349,7 @@ fn an_unnamed_prepared_query_is_only_accessible_by_id() {
     assert_eq!(fixture.request(TEST_TOKEN, "GET /v1/query", "").1, "[]");
     assert_eq!(parse_tokens(&fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}"), "").1), ["<hidden>"]);
     assert_eq!(fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}/explain"), "").0, 403);
-    // A template without a name would match all names.
+    // A template without a name would match all names, so a token that may write only `web` must not create one.
     let template = r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
     let compile_count = pattern::compile_count();
     assert_eq!(fixture.request(TEST_TOKEN, "POST /v1/query", template).0, 403);

@@ -22,7 +22,7 @@ fn check_status(world: &mut World, conn: ConnId, id: &str) -> (String, String) {
     [&check["Status"], &check["Output"]].map(|text| text.as_str().unwrap().to_owned()).into()
 }
 
-/// Advances time in small steps. Returns the probes that started, except host probes.
+/// Advances time by `seconds`, in small steps. Returns the probes that started, except those that test a host at port 8500.
 pub fn wait_for_probes(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Probe> {
     for _ in 0..10 * seconds {
         world.now.0 += SECOND / 10;

@@ -105,7 +105,7 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
             (is_keep_alive, is_keep_alive)
         );
     }
-    // HTTP/1.0 has no chunked encoding.
+    // HTTP/1.0 has no chunked encoding, so a streamed response must end by closing the connection, even with keep-alive.
     let mut world = world();
     let conn = world.connect_to(0, CLIENT_LISTENER);
     let body = r#"{"ID":"7"}"#;
@@ -146,7 +146,7 @@ fn a_browser_watches_by_websocket() {
     assert!(watch_count(&mut world) == 0 && world.net.closed.contains(&conn));
 }
 
-/// curl and Prometheus choose HTTP/2 wherever TLS offers it.
+/// The plain HTTP endpoints must also work over HTTP/2, because curl and Prometheus choose it wherever TLS offers it.
 #[test]
 fn probes_and_the_gateway_work_over_http_2() {
     let mut world = world();

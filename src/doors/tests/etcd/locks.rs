@@ -42,7 +42,8 @@ fn send_via_gateway(world: &mut World, slot: u32, path: &str, name: &str) -> Con
     conn
 }
 
-/// Regression: the door deleted the key with its own permissions, without knowing whether the caller had created it.
+/// Regression: after a caller disconnected, the door deleted the lock key with the server's permissions, without knowing whether
+/// the caller had created that key.
 #[test]
 fn a_denied_lock_deletes_nothing() {
     for path in ["/v3/lock/lock", "/v3/election/campaign"] {

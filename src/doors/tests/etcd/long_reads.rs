@@ -16,7 +16,8 @@ use crate::world::World;
 
 const END_REVISION: u64 = 3_002;
 
-/// Each key is its own revision. The values alternate.
+/// Returns a server with 3,000 keys. Each key is the revision that created it, in big-endian. The values alternate between 400
+/// zeros and 400 ones.
 fn populated_world() -> World {
     let mut world = world();
     for n in 2..END_REVISION {
@@ -27,7 +28,7 @@ fn populated_world() -> World {
     world
 }
 
-/// Returns the output of a connection, and checks the work of each turn.
+/// Runs 100 turns and returns the output of `conn`. Checks after each turn that the unsent output stays bounded.
 fn run(world: &mut World, conn: ConnId) -> Vec<u8> {
     let (mut output, counters) = (Vec::new(), world.edge.counters());
     for _ in 0..100 {
@@ -79,8 +80,8 @@ fn a_sorted_range_counts_only_the_records_within_its_limit() {
     world.edge.set_account(MemoryAccount::new(2 << 20, 1).into(), 0);
     let (mut client, mut request, mut out) = (Client::new(&mut world, 0), Vec::new(), Vec::new());
     [1, 2].into_iter().for_each(|field| put_bytes(&mut request, field, &[0]));
-    put_number(&mut request, 5, 2); // Descending,
-    put_number(&mut request, 6, 4); // by value.
+    put_number(&mut request, 5, 2); // `sort_order`: descending.
+    put_number(&mut request, 6, 4); // `sort_target`: value.
     let mut limited = request.clone();
     put_number(&mut limited, 3, 500);
     let (response, ..) = client.call(&mut world, "/etcdserverpb.KV/Range", &limited);

@@ -22,7 +22,7 @@ fn number(field: u8, value: u64) -> Vec<u8> {
     message
 }
 
-/// Returns a world with the key `x` on lease 7, and the clients of root and ann.
+/// Returns a server with authentication enabled and the key `x` on lease 7, and clients for the users `root` and `ann`.
 fn world_with_users() -> (World, Client, Client) {
     let mut world = world();
     enable_auth(&mut world);
@@ -73,7 +73,7 @@ fn denied_calls_are_not_logged() {
 #[test]
 fn a_writer_needs_one_precheck_until_a_denial_or_a_change_of_roles() {
     let (mut world, mut root, mut ann) = world_with_users();
-    // Returns the status, and the numbers of linearizable reads and of commands.
+    // Makes a call as `ann`. Returns its status code, and how many linearizable reads and logged commands it caused.
     let mut call = |world: &mut World, path: &str, key: &[u8]| {
         (world.quorum_reads, world.logged_commands) = (0, Vec::new());
         (ann.call(world, path, &encode_pair(key, b"")).1, world.quorum_reads, world.logged_commands.len())
@@ -128,7 +128,7 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     );
 }
 
-/// Regression: the node mistook the query for such a key for a read view request.
+/// Regression: the node mistook a range on a key that begins with the byte `READ_VIEW` for a request to open a read view.
 #[test]
 fn a_key_may_begin_with_any_byte() {
     let mut world = world();

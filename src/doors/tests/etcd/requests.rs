@@ -143,7 +143,7 @@ fn a_range_with_a_stalled_reader_releases_its_read_view() {
                 let values: Vec<u8> = values.map(|(_, kv)| bytes_field(kv.bytes(), 5)[0]).collect();
                 assert_eq!((values, revision(response)), (vec![7; 100], 101), "as they were");
             }
-            // The range would have succeeded if it had kept its read view.
+            // This error proves that the range released its read view. With the view, the compaction would not have affected it.
             [GrpcEvent::Ended(_, 11, reason)] if should_compact => {
                 assert!(reason.contains("compacted"), "{reason}")
             }

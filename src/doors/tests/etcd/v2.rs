@@ -151,7 +151,8 @@ fn the_v2_api_is_off_by_default() {
     );
 }
 
-/// Each ancestor becomes a record with its whole path, so 8,000 levels would store 64 MB.
+/// The depth of a path is limited because each ancestor becomes a record with its whole path. A path of 8,000 levels would store
+/// 64 MB.
 #[test]
 fn a_very_deep_path_is_rejected() {
     let mut world = world();

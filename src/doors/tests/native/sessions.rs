@@ -68,7 +68,8 @@ fn pending_sessions_count_towards_the_limit() {
     assert_eq!(rejected_count, 5);
 }
 
-/// No client learns the session's id, so the session would otherwise stay unused until it expires.
+/// The client never learns the id of such a session. If the server did not close the session, it would stay unused until it
+/// expires.
 #[test]
 fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
     let mut world = World::new(RequestLimits::default());

@@ -101,7 +101,7 @@ impl Harness {
         self.connect_as(from, None)
     }
 
-    /// Connects with a client certificate.
+    /// Opens a connection. `identity` comes from the client's certificate, or is `None` for a client without one.
     pub fn connect_as(&mut self, from: SocketAddr, identity: Option<&Identity>) -> ConnId {
         let conn = ConnId { slot: self.next_slot, generation: 1 };
         self.next_slot += 1;

@@ -8,7 +8,8 @@ use super::requests::{
     Client, Frame, create_record, harness, multi_record, path_and_int, read_record, set_record, watch_events,
 };
 
-/// A client that has read the feature flags, and a tree with `/t/a/x`, `/t/b` and the ephemeral `/t/e`.
+/// Returns a harness whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client that has read Keeper's feature
+/// flags.
 fn setup() -> (Harness, Client) {
     let mut harness = harness();
     let mut client = Client::new(&mut harness);

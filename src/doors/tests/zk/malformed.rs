@@ -146,7 +146,7 @@ fn invalid_paths_are_rejected() {
     for path in bad_paths {
         let (err, is_closing) = call_in_new_session(op::CREATE, &create_with_acl(path, Some(acl::OPEN)));
         let path_text = String::from_utf8_lossy(path);
-        // A missing parent takes precedence over a bad path.
+        // `NO_NODE` is also acceptable, because a missing parent takes precedence over a bad path.
         assert!(matches!(err, Some(code::BAD_ARGUMENTS | code::NO_NODE)) && !is_closing, "{path_text}: {err:?}");
         let (err, is_closing) =
             call_in_new_session(op::GET_DATA, &[&create_with_acl(path, None)[..4 + path.len()], &[0]].concat());
@@ -281,7 +281,7 @@ fn short_records_of_every_operation_are_marshalling_errors() {
                 Some(err) => {
                     assert_eq!((err, is_closing), (code::MARSHALLING_ERROR, false), "{code} at {end}")
                 }
-                // A length field points beyond the frame.
+                // If a length field points beyond the frame, the door closes the connection without a reply.
                 None => assert!(is_closing, "{code} at {end}"),
             }
         }

@@ -6,7 +6,7 @@ use super::harness::Harness;
 use super::permissions::{self, auth_record};
 use super::requests::{Client, create_record, harness, multi_record, path_and_int, read_record, set_record};
 
-/// Returns a bench with the protected znode `/hers`, and a new client without credentials.
+/// Returns a harness with the protected znode `/hers`, and a new client without credentials.
 fn harness_with_acl() -> (Harness, Client) {
     let mut harness = harness();
     assert_eq!(Client::new(&mut harness).call(&mut harness, op::CREATE, &permissions::create("/hers", None)).err, 0);

@@ -66,7 +66,7 @@ impl Connections {
         self.store_input(conn, input, needed_bytes, input_block.unwrap_or(InputBlock::Unblocked), net);
     }
 
-    /// Returns `None` if the connection is closing or gone.
+    /// Passes `bytes` to the session and returns how much it consumed. Returns `None` if the connection is closing or gone.
     fn offer_to_session(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Consumed> {
         let consumed = self.with_session(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
         let connection = find(&mut self.slots, conn)?;

@@ -63,7 +63,7 @@ impl Connections {
         false
     }
 
-    /// Returns `None` if the connection is gone.
+    /// Builds the list entry for a connection. Returns `None` if the connection or its session is gone.
     fn row(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
         let connection = self.slots.get(conn.slot as usize)?.as_ref()?;
         let connection = Some(connection).filter(|connection| connection.generation == conn.generation)?;

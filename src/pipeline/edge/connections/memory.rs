@@ -76,7 +76,7 @@ impl Connections {
         }
         let mut clients = self.usage_by_address();
         self.work += self.open_count * work::RECORD_COST;
-        // Freeing more than is needed keeps these searches rare.
+        // Free a sixteenth of the allowance more than needed, so that the scan of all connections stays rare.
         while self.memory.usage.total() > allowance - allowance / 16
             && let Some((address_bytes, mut connections)) = clients.pop()
             && let Some((bytes, conn)) = connections.pop()

@@ -56,7 +56,7 @@ impl Pacer {
     /// progress. The last eighth covers the time until a majority has a checkpoint.
     pub fn log_allowance(&self, log_used: u64) -> u64 {
         let (written_bytes, total_bytes) = (u128::from(self.written_bytes), u128::from(self.total_bytes));
-        // A full log has a reserve, and its own rules for using it.
+        // Skip a budget of zero, which would block all appends. A full log has a reserve, and its own rules for using it.
         let active_budgets = self.budgets(log_used).filter(|(budget, _)| *budget > 0 && written_bytes < total_bytes);
         let remaining = active_budgets.map(|(budget, used)| {
             (budget * (total_bytes + 6 * written_bytes) / (8 * total_bytes)).saturating_sub(used)

@@ -66,7 +66,7 @@ impl Scrubber {
 }
 
 impl Store {
-    /// Starts to read a range of the stream of this checkpoint.
+    /// Starts reading `len` bytes at `offset` from the extents of the checkpoint `root`.
     pub(super) fn read_stream(
         &mut self,
         request_id: u64,

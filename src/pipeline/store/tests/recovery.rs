@@ -83,7 +83,7 @@ fn startup_reads_only_existing_frames() {
     harness.disk.bytes_read = 0;
     let (reopened, report) = Harness::open(harness.disk, &params);
     assert_eq!((files, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
-    // The newest segment is read completely.
+    // The limit allows for the whole frame area of the newest segment, which recovery reads completely.
     let frame_area_bytes = params.header_slots as u64 * PAGE as u64;
     assert!(
         reopened.disk.bytes_read < 2 * frame_area_bytes + files * (1 << 20),
@@ -346,8 +346,8 @@ fn run_power_loss(seeds: std::ops::Range<u64>) -> Coverage {
     coverage
 }
 
-/// Recovery must reach the same result if it is interrupted at any of its writes and repeated. Seed 74: a body that was truncated
-/// two eras earlier reappeared once the frames of its replacement were no longer valid.
+/// Checks that recovery reaches the same result if it is interrupted at any of its writes and repeated. Regression (seed 74): a
+/// batch body that was truncated long before reappeared once the frames of its replacement were no longer valid.
 fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64) {
     let mut reference_disk = disk.clone();
     reference_disk.writes = 0;
@@ -358,7 +358,8 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
         open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap_err();
         crashed_disk.writes_left = None;
         let opened = open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap();
-        // A partial rewrite may complete a torn frame, which may contain a higher watermark (seed 100).
+        // The watermark may exceed the reference, because the interrupted write may complete a torn frame that records a higher
+        // watermark (seed 100).
         let (watermark, reference_watermark) = (opened.log.watermark(), reference.log.watermark());
         assert!(watermark >= reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
         let headers = |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
@@ -368,8 +369,8 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
     }
 }
 
-/// A truncated batch may remain intact on disk behind the new end of the log. Only its chain and era show that it is no longer
-/// valid.
+/// A truncated batch may remain intact on disk behind the new end of the log. Only its chain and its era, a counter that each
+/// truncation increments, show that it is no longer valid.
 #[test]
 fn truncated_batches_do_not_reappear() {
     check_truncated_batch_is_ignored();
@@ -484,7 +485,7 @@ fn bad_directories_are_reported_and_left_unchanged() {
     assert!(matches!(error, OpenError::Exists { .. }) && formatted_disk.files == disk.files);
 }
 
-/// For every planted bug of the journal one of these properties fails.
+/// Enables each deliberate bug of the journal in turn, and asserts that the check paired with it fails.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {

@@ -48,7 +48,8 @@ fn the_log_lasts_until_the_snapshot_is_finished() {
     append_during_snapshot(100);
 }
 
-/// The log holds `initial_batches` when the snapshot begins. They are recycled soon afterwards.
+/// Appends batches while a snapshot is written, and asserts that appends never stall for long. The log starts with
+/// `initial_batches`, which are recycled soon after the snapshot begins.
 fn append_during_snapshot(initial_batches: usize) {
     const CHUNK_BYTES: usize = 64 << 10;
     const CHUNKS: u64 = 32;

@@ -5,7 +5,7 @@ use crate::catalog::acl::AclKind;
 use crate::catalog::records::{Grant, Query};
 use crate::machine::LIMITS_LEVEL;
 
-/// A catalog at the newest feature level, with keys below `k/`.
+/// Creates a catalog at `LIMITS_LEVEL`, with `key_count` keys below `k/`.
 fn harness_with_keys(key_count: usize, value: &str) -> Harness {
     let mut harness = Harness::new();
     harness.raise_level(LIMITS_LEVEL);

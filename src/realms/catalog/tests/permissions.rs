@@ -68,7 +68,7 @@ fn every_operation_needs_exactly_its_permission() {
         (Op::Grant(Verb::Delete, AclKind::Policy, [1; 16], Grant::default()), &[5]),
     ] {
         for (index, caller) in callers.iter().enumerate() {
-            // The last operation fails, so the transaction is rolled back.
+            // Append a read that fails, so that the transaction rolls back and every case starts from the same state.
             let (_, error) = harness.write_as(FLAG_TXN, *caller, &[op, key_op(Verb::Get, "none", "")]);
             assert_eq!(!error.contains("Permission denied"), allowed.contains(&index), "{op:?}: {error}");
         }

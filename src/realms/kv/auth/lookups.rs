@@ -6,7 +6,7 @@ use super::{Auth, AuthOp};
 use crate::Status;
 
 impl Auth {
-    /// Appends the body of the reply.
+    /// Executes an operation that needs no user, and appends the body of its reply. Any other operation fails with `Malformed`.
     pub fn lookup(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
         match op {
             AuthOp::Status => {

@@ -118,7 +118,7 @@ impl OpGenerator<'_> {
             steps.push(match self.rng.below(10) {
                 0..4 => Step::Put(self.put()),
                 4..6 => Step::Delete(self.delete()),
-                // A transaction's writes share one revision, so sort by key.
+                // Sort by key. A transaction's writes share one revision, so sorting by revision would produce ties.
                 6..9 => Step::Range(Range { sort: Sort::Key, ..self.range() }),
                 _ if nodes.len() < 4 => {
                     nodes.push(Node::default());

@@ -171,7 +171,8 @@ fn denied_write_prefetches_no_leaves() {
     assert!(prefetch.is_empty());
 }
 
-/// Applies `op` to evicted and to resident records, and compares the results. `should_prefetch`: the leaves are brought in before each turn.
+/// Applies `op` to evicted and to resident records, and compares the results. With `should_prefetch`, loads the requested leaves
+/// before each turn.
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
     let EvictedKv { kv, stream } = EvictedKv::with_keys(count, value_bytes);
     let (payload, envelope) = (op.clone().encode(), Envelope { kind: WRITE, ..Envelope::default() });

@@ -106,7 +106,8 @@ fn the_corruption_alarm_blocks_writes() {
     assert_eq!((due_commands(&mut kv, 20_000), kv.revision()), (1, 3));
 }
 
-/// A new leader uses the samples that it took as a follower. The schedule itself is tested in `auto_compaction`.
+/// A new leader compacts according to the samples of time and revision that it took as a follower. The schedule itself is tested
+/// in `auto_compaction`.
 #[test]
 fn leader_compacts_periodically() {
     let second = 1_000_000_000;
@@ -130,7 +131,7 @@ fn leader_compacts_periodically() {
     assert_eq!(kv.next_deadline(), Nanos(0));
     let mut due_commands = Vec::new();
     kv.poll_due_commands(now, 10, &mut due_commands);
-    // The write made at t = 4 s is now 11 s old.
+    // The write made at t = 4 s is now 11 s old, which exceeds the retention period of 10 s.
     assert_eq!(due_commands, [(WRITE, Op::Compact { revision: 4 }.encode())]);
     assert_eq!(kv.next_deadline(), Nanos(16 * second), "it is asked for once");
     apply_kind(&mut kv, WRITE, &due_commands[0].1, &mut Effects::default());

@@ -28,7 +28,7 @@ pub struct Entry<'a> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Txn<'a> {
-    /// `owner` is `None` for an ephemeral znode of the entry's session.
+    /// Creates a znode. `owner` is `None` for an ephemeral znode of the entry's session.
     Create {
         path: &'a [u8],
         data: Option<&'a [u8]>,
@@ -78,7 +78,8 @@ pub struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    /// Returns `None` for an empty file, which ZooKeeper leaves if it stops before the first write.
+    /// Checks the file's header and returns a reader. Returns `None` for an empty file, which ZooKeeper leaves if it stops before
+    /// the first write.
     pub fn open(bytes: &'a [u8]) -> Result<Option<LogReader<'a>>, ImportError> {
         if bytes.iter().all(|&byte| byte == 0) {
             return Ok(None);

@@ -59,7 +59,8 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
         let acl_id = cursor.i64()?;
         let acl = match acl_id {
             OPEN_ACL_ID => acl_or_open(None).into(),
-            // An undefined ACL denies all access, unless the log replaces it.
+            // A fuzzy snapshot may refer to an ACL id that it does not define. Such an ACL denies all access, unless the log
+            // replaces it.
             number => acls.get(&number).cloned().unwrap_or_default(),
         };
         let node = Node {

@@ -58,7 +58,7 @@ fn closing_a_session_deletes_its_ephemerals() {
         entry(3, 7, create("/e7", None, 1)),
         entry(4, 8, create("/e8", None, 2)),
         entry(5, 9, create("/orphan", None, 3)),
-        // Old ZooKeeper releases log no paths.
+        // Old ZooKeeper releases do not log the ephemeral paths of a closed session.
         entry(6, 7, Txn::CloseSession { paths: vec![] }),
     ] {
         state.apply(&entry);

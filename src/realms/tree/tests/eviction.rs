@@ -11,7 +11,8 @@ fn paths() -> impl Iterator<Item = String> {
     (0..20).map(|n| format!("/t/{n}"))
 }
 
-/// The request must have the same result for evicted and for resident znodes. The world checks how much each turn reads.
+/// Checks that `request` has the same result whether the znodes are on disk or in memory. `World::disk` also checks how much each
+/// turn reads.
 fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
     let results = [true, false].map(|should_evict| {
         let mut world = World::new();

@@ -82,7 +82,8 @@ fn a_multi_read_does_not_scan_without_limit() {
     assert_eq!(list_repeatedly(&world, ephemeral, 300), code::SYSTEM_ERROR);
 }
 
-/// The failure discards output from earlier turns, so the response shrinks during a turn.
+/// When a part fails, it discards the output that it wrote in earlier turns. The response then shrinks during a turn, which the
+/// query must tolerate.
 #[test]
 fn a_part_of_a_multi_read_can_fail_in_a_later_turn() {
     let (mut world, persistent) = (world_with_tree(0, 300), 1);

@@ -19,7 +19,7 @@ pub struct World {
     pub origin: Origin,
     pub ids: AuthIdSet,
     pub events: Vec<String>,
-    /// Set if the znodes were evicted.
+    /// The simulated disk that holds the evicted znodes. `None` if all znodes are in memory.
     pub disk: Option<std::sync::Arc<crate::disk_tests::Stream>>,
 }
 
@@ -135,7 +135,7 @@ impl World {
     pub fn query(&self, opcode: i32, record: &[u8]) -> Reply {
         let (mut query, mut out) = (Vec::new(), Vec::new());
         Query { session: self.session, ids: self.ids.bytes(), opcode, record }.write(&mut query);
-        // A precheck gets the shortest turns, so that it has to resume.
+        // Give a precheck the smallest budget per turn, to test that it resumes correctly.
         let visits = if opcode == internal_op::PRECHECK { 1 } else { usize::MAX };
         let mut budget = QueryBudget { visits, resume: None };
         while self.tree.read_step(&query, &mut budget, &mut out) == Progress::Pending {

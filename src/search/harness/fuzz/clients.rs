@@ -1,4 +1,4 @@
-//! The clients of the doors' targets. The second half of the connections belongs to unauthenticated clients.
+//! The clients of the fuzz targets for the doors. The second half of the connections belongs to unauthenticated clients.
 
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
@@ -10,7 +10,8 @@ use super::{ACTIONS, CONNECTIONS, Options, Record, Target, frames, split_once};
 use crate::fixture::MEMORY_BYTES;
 use crate::{Event, Node, Protocol};
 
-// The actions. All other numbers send a framed request and wait until the node is idle.
+// The values of `Record::action`. Any other value sends a framed request and waits until the node is idle. `PIPELINE` sends such
+// a request without waiting.
 const PIPELINE: usize = 1;
 /// Sends the bytes without framing.
 const RAW: usize = 2;
@@ -32,7 +33,8 @@ const SPLIT: usize = 12;
 /// All stalled clients read again.
 const READ: usize = 13;
 
-/// With one more digit, this stands for one of the last UUIDs that the node has sent.
+/// The harness replaces this text and the digit after it with a UUID that the node has sent. The digit selects one of the most
+/// recent UUIDs.
 pub const ID_PLACEHOLDER: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
 /// Stands for the last token that etcd's gateway has issued.
 const TOKEN_PLACEHOLDER: &[u8] = b"$token";
@@ -73,7 +75,8 @@ struct Clients {
     large_bytes_left: usize,
 }
 
-/// Panics if the node panics, halts, exceeds its memory, never becomes idle, or cannot commit a write afterwards.
+/// Runs the records against a new node and returns that node. Panics if the node panics, halts, exceeds its memory, never becomes
+/// idle, or cannot commit a write afterwards.
 pub fn run<'a>(target: Target, options: Options, records: impl Iterator<Item = Record<'a>>, on_ready: fn()) -> Node {
     let mut clients = Clients {
         target,
@@ -190,7 +193,8 @@ impl Clients {
         self.server.node.on_net(NetEvent::Datagrams { listener, datagrams: &datagrams });
     }
 
-    /// Remembers the values that a fuzzer cannot guess.
+    /// Collects the ids and tokens in the node's responses. The fuzzer cannot guess them, so later requests take them from
+    /// `issued_ids`.
     fn read_responses(&mut self) {
         for output in std::mem::take(&mut self.server.node.output).into_values() {
             let value_after = |name: &[u8]| Some(split_once(split_once(&output, name)?.1, b"\"")?.0);
@@ -228,7 +232,8 @@ fn replace(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     split_once(bytes, old).map_or_else(|| bytes.into(), |(prefix, rest)| [prefix, new, rest].concat())
 }
 
-/// The mutator adds these records, so that the fuzzer need not guess valid requests. The corpus has examples of the other actions.
+/// Generates a random record for the mutator to add, so that the fuzzer need not guess valid requests. For most `WRAPPED` and
+/// `OTHER` actions it generates only one byte, and the corpus supplies real examples.
 pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
     let connection = rng.below(CONNECTIONS as u64).min(rng.below(2 * CONNECTIONS as u64)) as usize;
     let action = if rng.chance(0.7) { rng.chance(0.2).into() } else { rng.below(ACTIONS as u64) as usize };

@@ -59,7 +59,7 @@ pub struct Process {
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
         let opened = quorate_journal::open(&mut ports, &params(), ExpectedOwner::default(), 0).expect("an intact disk");
-        // A member that misses a snapshot has to fetch the state.
+        // Retain no batches below a snapshot, so that a member that lags behind one has to fetch the whole state.
         let order = OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&params()) };
         let tuning = Tuning { order, seed: index as u64, digest_interval: 4, cache_bytes: 1024, ..Tuning::default() };
         let (mut core, mut channels, admin) =
@@ -99,7 +99,7 @@ impl Process {
         self.core.stages(None).on_net(self.ports.now, event, &mut self.ports);
     }
 
-    /// Returns the time at which the next round is due.
+    /// Runs each stage of this member once. Returns the time at which the next round is due.
     fn run_round(&mut self, now: Nanos) -> Nanos {
         self.ports.now = now;
         if self.core.order.halt_reason().is_some() {
@@ -115,20 +115,20 @@ impl Process {
     }
 }
 
-// The two ends of a connection. They are the generations of its ids.
+// The indexes of a connection's two ends. The `ConnId` at each end holds this index in its `generation`.
 pub const CALLER: usize = 0;
 pub const CALLEE: usize = 1;
 
 #[derive(Default)]
 pub struct Connection {
-    /// The process at each end, or `None` for an outsider.
+    /// The index of the process at each end, or `None` for an outsider, a non-member that the fuzzer plays.
     pub ends: [Option<usize>; 2],
     /// The bytes that the outsider has received.
     pub received: Vec<u8>,
     pub is_closed: bool,
 }
 
-/// Changes the bytes that one member sends to another. Returns true when it is done.
+/// Changes the bytes that one member sends to another. The cluster calls it for each send until it returns true.
 pub type TamperFn = Box<dyn Fn(&mut Vec<u8>) -> bool>;
 
 #[derive(Default)]
@@ -173,7 +173,7 @@ impl Cluster {
         self.open_slots(|ends| ends.contains(&Some(index))).into_iter().for_each(|slot| self.close(slot));
     }
 
-    /// The open connections with such ends.
+    /// The slots of the open connections whose ends satisfy `predicate`.
     pub fn open_slots(&self, predicate: impl Fn([Option<usize>; 2]) -> bool) -> Vec<u32> {
         let open =
             self.connections.iter().filter(|(_, connection)| !connection.is_closed && predicate(connection.ends));

@@ -36,7 +36,8 @@ pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The first byte selects the method of a new call, or else the stream of an earlier request. `headers` has lines such as `name value`.
+/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` selects the method of a new call or, if it is too large for
+/// that, the stream of an earlier request. `headers` has lines such as `name value`.
 pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let (&selector, message) = body.split_first().unwrap_or((&0, &[]));
     let (mut out, mut stream, mut flags) = (Vec::new(), 2 * index - 1, 0);

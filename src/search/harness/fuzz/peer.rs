@@ -1,4 +1,5 @@
-//! The target for the peer port. The fuzzer plays either outsiders or a faulty member of a real cluster.
+//! The fuzz target for the peer port of a real cluster. The fuzzer plays either outsiders, which are not members, or a faulty
+//! member.
 //!
 //! An outsider must neither receive nor change the log or the state. The first half of the connections has the peer secret, and a
 //! key that belongs to no current member.
@@ -21,12 +22,12 @@ use super::{ACTIONS, CONNECTIONS, Options, Record, split_once};
 use crate::fixture::CLUSTER;
 use crate::heap;
 
-// The options.
+// The bits of `Options`. With `AS_MEMBER`, the fuzzer plays a faulty member instead of outsiders.
 const AS_MEMBER: u8 = 1;
 /// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and they have its key.
 const THREE_MEMBERS: u8 = 2;
 
-// The actions. All other numbers send a message.
+// The values of `Record::action`. Any other value sends a message.
 /// A member submits a command. An outsider sends it in a batch.
 const COMMAND: usize = 1;
 const RAW: usize = 2;
@@ -49,7 +50,7 @@ const ISOLATE: usize = 12;
 const BATCHES_MARKER: &[u8] = b"$batches";
 const WAIT_MS_MAX: u64 = 12_000;
 const RESTARTS_MAX: usize = 3;
-/// The limit for all members together.
+/// The limit on the heap growth of all members together, in bytes.
 const MEMORY_MAX: isize = 64 << 20;
 /// The sizes of a callee's challenge and of a caller's signed response.
 const CHALLENGE_BYTES: usize = 72;
@@ -238,7 +239,7 @@ impl Execution {
         self.slots[connection] = Some(self.cluster.connect([None, Some(connection % 2)]));
     }
 
-    /// Returns everything that the member has sent on this connection.
+    /// Sends bytes from an outsider to a member. Returns everything that the member has sent on this connection.
     fn send(&mut self, connection: usize, bytes: &[u8]) -> &[u8] {
         let slot = self.slots[connection].expect("the outsider has connected");
         self.cluster.deliver(slot, CALLEE, bytes);
@@ -275,7 +276,7 @@ impl Execution {
         }
     }
 
-    /// Accepts the members' connections to outsiders, and checks their messages.
+    /// Accepts the connections that members open to outsiders, and checks that they disclose only the membership.
     fn check_disclosure(&mut self) {
         for slot in self.cluster.open_slots(|ends| ends[CALLEE].is_none()) {
             let received = &self.cluster.connections[&slot].received;
@@ -309,7 +310,8 @@ fn framed(body: &[u8]) -> Vec<u8> {
     frame(fixed_part, batches)
 }
 
-/// If the frames begin with a part of a state transfer, changes its bytes from `offset` on. An empty mask truncates them.
+/// If `frames` begins with a part of a state transfer, corrupts that part and returns true. `offset` is a position in 256ths of
+/// the part's length. The bytes there are XORed with `mask`, or cut off if `mask` is empty.
 fn corrupt_part(frames: &mut Vec<u8>, offset: usize, mask: &[u8]) -> bool {
     let mut rest = &frames[..];
     let Ok(Some(mut message)) = Msg::decode(&mut rest) else { return false };

@@ -1,4 +1,4 @@
-//! The node behind the doors' targets. Unlike the cost search, the fuzzers vary its configuration.
+//! The node that the fuzz targets for the doors run against. Unlike the cost search, the fuzzers vary its configuration.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,7 +23,7 @@ use super::{Options, Target};
 use crate::fixture::{CATALOG_REQUESTS, CLUSTER, MEMORY_BYTES, TOKEN, USER, consul_put};
 use crate::{Event, Node, Protocol, Setup};
 
-// The options.
+// The bits of `Options`.
 /// Access control is on.
 const AUTH_ENABLED: u8 = 1;
 /// Local sessions for ZooKeeper, JSON Web Tokens for etcd, and the default policy `allow` for Consul.
@@ -36,7 +36,7 @@ const SMALL_LIMITS: u8 = 8;
 const POPULATED: u8 = 16;
 /// The authenticated clients have all permissions.
 const PRIVILEGED: u8 = 32;
-/// The clients' account of memory is small.
+/// The node has only 1 MiB of memory for its clients.
 const LOW_MEMORY: u8 = 64;
 /// The cluster has a learner, which never responds.
 const LEARNER: u8 = 128;

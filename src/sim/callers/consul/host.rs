@@ -26,7 +26,8 @@ struct Service {
 
 enum PendingRequest {
     Register(Service),
-    /// The flag is set if the refresh goes through the log. Otherwise it is only a heartbeat to the leader.
+    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh goes through the log. Otherwise the
+    /// refresh is only a heartbeat to the leader.
     Refresh(String, bool),
     Deregister,
 }
@@ -208,7 +209,7 @@ impl ProtocolClient for ServiceHost {
                         ttl_state.on_renewal_acked(self.sent_at, now, is_logged);
                     }
                 }
-                // A service from `unconfirmed` may never have been registered.
+                // A deregistration may return 404, because a service from `unconfirmed` may never have been registered.
                 (PendingRequest::Deregister, 200 | 404)
                 | (PendingRequest::Refresh(..) | PendingRequest::Deregister, 500) => {}
                 (PendingRequest::Refresh(id, _), 404) => {

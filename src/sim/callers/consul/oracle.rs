@@ -40,7 +40,7 @@ pub struct TtlState {
 }
 
 impl TtlState {
-    /// `sent_at` is the time at which the creating request was sent.
+    /// Starts tracking a session or check whose creation was requested at `sent_at`.
     pub fn new(ttl: Nanos, sent_at: Nanos) -> TtlState {
         TtlState {
             ttl,
@@ -110,7 +110,8 @@ pub struct CatalogOracle {
     pub is_quiescing: bool,
     /// Since this time there has been no disturbance, and all members have been intact.
     pub stable_since: Option<Nanos>,
-    /// When a server last lost power. Older connections appear healthy until data is sent on them.
+    /// When a server last lost power. A connection opened before then may be dead, although it appears healthy until data is sent
+    /// on it.
     pub power_lost_at: Nanos,
     /// When `stop_one_server` stopped a server that is still down.
     pub server_stopped_at: Option<Nanos>,

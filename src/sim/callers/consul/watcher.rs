@@ -135,7 +135,8 @@ impl ProtocolClient for Watcher {
         Ok(Vec::new())
     }
 
-    /// `CatalogOracle::check_blocked_queries` checks for missed changes throughout the run.
+    /// Always returns `None`, because `CatalogOracle::check_blocked_queries` already checks for missed changes throughout the
+    /// run.
     fn missed_event(&self, _: &SharedState) -> Option<String> {
         None
     }

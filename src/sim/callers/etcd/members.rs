@@ -30,7 +30,7 @@ pub fn random_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     (path, message)
 }
 
-/// Whether a membership call may end with this status: success, rejection or unknown outcome.
+/// Whether `code` is a gRPC status with which a membership call may succeed or be rejected.
 pub fn is_expected_status(code: u8) -> bool {
     use super::{NOT_FOUND, UNKNOWN};
     const FAILED_PRECONDITION: u8 = 9;

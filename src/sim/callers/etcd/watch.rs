@@ -27,7 +27,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The low four bits of `flags` select the event filter, `prev_kv` and fragmentation.
+    /// Creates a watch on `key..end`. Bits 0 and 1 of `flags` select the event filter, bit 2 selects `prev_kv`, and bit 3 allows
+    /// fragments.
     pub fn new(oracle: &ModelOracle, key: Vec<u8>, end: Vec<u8>, start_revision: u64, flags: u64) -> Watch {
         let next_change = oracle.first_change_at(start_revision);
         let has_bit = |bit: u64| flags >> bit & 1 != 0;

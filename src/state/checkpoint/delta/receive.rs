@@ -33,7 +33,7 @@ pub enum ReceiveStep {
     /// A part was consumed, so the caller may request another.
     PartConsumed,
     Extent(u64, Block),
-    /// Like `WriteStep::Done`.
+    /// All extents were returned. The new checkpoint consists of `manifest` and the extents with these numbers.
     Done {
         manifest: Vec<u8>,
         extents: Vec<u64>,
@@ -237,7 +237,7 @@ impl DeltaReceiver {
             self.queue.extend(entries.pop_front().map(|(key, value)| Slot::Ready(key, value)));
             return Ok(true);
         }
-        // A leaf that extends past this range may also overlap the next kept range.
+        // Keep the entry if its leaf extends past this range, because the leaf may also overlap the next kept range.
         let is_consumed = upper_bound <= end;
         if &upper_bound[..] > from {
             self.reads.push_back(

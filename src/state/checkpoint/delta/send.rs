@@ -44,7 +44,7 @@ pub struct DeltaSender {
 #[derive(Default)]
 struct PartPlan {
     bytes: Vec<u8>,
-    /// The offsets in `bytes` that reads must fill. `records == 0` marks a history block.
+    /// The gaps in `bytes` that reads must fill, each as the leaf to read and its offset. `records == 0` marks a history block.
     holes: Vec<(LeafRef, usize)>,
     pending_reads: usize,
 }

@@ -37,7 +37,7 @@ impl CheckpointWriter {
         parts: &mut impl StateParts,
     ) -> WriteStep {
         if parts.is_busy() {
-            return WriteStep::More; // The command may still be rolled back.
+            return WriteStep::More; // Wait, because the command in progress may still be rolled back.
         }
         for _ in 0..NODES_PER_STEP {
             let Some(&(id, _)) = self.tables.get(position) else {
@@ -72,7 +72,8 @@ impl CheckpointWriter {
         };
         let (previous, entry) = (previous.to_vec(), Entry::decode_trusted(value));
         if entry.modified_index != self.index && !planted::is(Bug::RemoveWithoutTrace) {
-            // The leaf stays where it is, so cancel out the release of its location in `set_entry`.
+            // `set_entry` releases the old entry's location, but this leaf stays where it is. Add the location once more to
+            // compensate.
             self.stream.usage.add(entry.leaf_ref.location);
             let mut value = Entry { modified_index: self.index, ..entry }.to_vec();
             self.set_entry(&mut checkpoint.index, &previous, &mut value);
@@ -126,7 +127,7 @@ impl CheckpointWriter {
             let Entry { leaf_ref, modified_index, .. } =
                 Entry::decode_trusted(checkpoint.index.get(index_key).expect("the tour has found it"));
             let Some(saved_generation) = checkpoint.saved_generation(id, parts) else { return false };
-            // Leave damaged extents to the repair, which may take too long to wait for.
+            // Skip evicted leaves in damaged extents. They need a repair, which could delay the checkpoint for too long.
             let is_damaged = || {
                 leaf_ref
                     .location
@@ -185,14 +186,14 @@ impl CheckpointWriter {
         true
     }
 
-    /// Sets the cleaner's quota and returns the bytes that it is expected to move. The quota covers the same fraction of the
-    /// pass's live bytes as of the index entries.
+    /// Sets the cleaner's quota and returns the bytes that it is expected to move. The estimate assumes that visiting a fraction
+    /// of the index entries moves the same fraction of the pass's live bytes.
     fn plan_cleaning(&mut self, checkpoint: &CheckpointIndex) -> u64 {
         let Some(pass) = &self.cleaner_pass else { return 0 };
         let visits = CLEANER_QUOTA_MIN.0.max(VISITS_PER_CHANGE * self.leaves.len());
         let share = u128::from(pass.live_bytes) * visits as u128 / u128::from(checkpoint.index.len().max(1));
         let bytes = (share.min(pass.live_bytes.into()) as usize).min(3 * self.leaf_bytes);
-        // Leaves are not spread evenly over the index, so the quota has a margin.
+        // The leaves to move are not spread evenly over the index, so allow 50 % more bytes than the estimate.
         self.cleaner_quota =
             (visits, (bytes / 2 * 3).max(CLEANER_QUOTA_MIN.1 * self.stream.usage.extent_bytes as usize));
         bytes as u64

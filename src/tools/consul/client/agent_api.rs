@@ -95,7 +95,7 @@ fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Resul
     if change.has_script() && !agent.config.allows_scripts {
         return Err(ApiError::new(500, NO_SCRIPTS));
     }
-    // With this parameter a server would authorize the change for another node.
+    // Reject the `node` parameter, because it would make the server authorize the change for another node.
     if request.param("node").is_some() {
         return Err(ApiError::new(
             400,
@@ -111,7 +111,8 @@ fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Resul
         response = forward();
     }
     let is_sent = response.status == 200;
-    // Without ACLs there is nothing to authorize, so accept the change now and sync the catalog later.
+    // If the servers cannot take the change now, accept it locally and sync the catalog later. This is allowed only without ACLs,
+    // when there is nothing to authorize.
     let is_deferred = !agent.config.has_acl
         && has_target
         && [NO_SERVERS, NO_LEADER, NO_NODE].iter().any(|text| response.is_error(text));

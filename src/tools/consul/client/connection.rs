@@ -86,7 +86,8 @@ impl Connection {
         is_streaming: bool,
         should_abort: AbortCheck<'_>,
     ) -> io::Result<(BufferedResponse, bool)> {
-        // TLS buffers only a limited amount before its handshake is done.
+        // TLS buffers only a limited amount before its handshake is done. If it accepts no bytes, read from the socket to advance
+        // the handshake.
         let mut rest = request;
         while !rest.is_empty() {
             match self.socket.write(rest)? {

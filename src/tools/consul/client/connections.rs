@@ -39,7 +39,7 @@ impl Table {
         self.entries.remove(&fd).inspect(|entry| self.bytes -= entry.bytes)
     }
 
-    /// Shuts down the connection with the largest key, which ends its thread.
+    /// Shuts down the connection for which `key` returns the largest value. That ends the connection's thread.
     fn evict<K: Ord>(&mut self, key: impl Fn(&Entry) -> K) {
         let victim = self.entries.iter().max_by_key(|(_, entry)| key(entry)).map(|(fd, _)| *fd);
         if let Some(entry) = victim.and_then(|fd| self.remove(fd)) {

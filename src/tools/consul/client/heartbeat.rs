@@ -35,7 +35,7 @@ impl Agent {
             return Err(format!("it is in the datacenter {datacenter}, and this agent in {}", self.config.datacenter));
         }
         server.dns_port.store(info["DNS"].as_u64().unwrap_or(0) as u16, Relaxed);
-        // Servers on different hosts usually have the same port.
+        // The response lists only the hosts of the servers. Assume that they use this server's port, as they usually do.
         let hosts = info["Servers"].as_array().into_iter().flatten().filter_map(Value::as_str);
         for host in hosts.filter(|host| !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())) {
             self.servers.add(host, server.port);

@@ -63,7 +63,7 @@ pub struct ServerPool {
 
 impl ServerPool {
     pub fn new(agent_config: &AgentConfig) -> ServerPool {
-        // Consul's server certificates have this name.
+        // Verify servers against the name that Consul's server certificates have.
         let tls = agent_config.tls.clone().map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
         let servers = ServerPool {
             servers: Mutex::default(),
@@ -107,7 +107,8 @@ impl ServerPool {
         let mut bytes = format!("{line} HTTP/1.1\r\nHost: consul\r\n").into_bytes();
         put_header(&mut bytes, AGENT_HEADER, self.node.as_bytes());
         if !token.is_empty() {
-            // A token may come from a decoded parameter, so it could contain a line break.
+            // Replace control characters to prevent header injection. A token from a decoded parameter could contain a line
+            // break.
             put_header(&mut bytes, "X-Consul-Token", token.replace(char::is_control, "?").as_bytes());
         }
         bytes.extend_from_slice(headers);
@@ -166,7 +167,8 @@ impl ServerPool {
             let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
             let failures = server.failures.load(Relaxed);
             match self.send_to(&server, &server.idle, request, should_abort) {
-                // The heartbeat has marked this server as failed in the meantime, so another server may have a leader.
+                // This server has no leader, and the heartbeat has marked it as failed in the meantime. Try another server, which
+                // may have a leader.
                 Ok((response, _)) if response.is_error(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
                 Ok(response) => return Ok(response),
                 Err((error, true)) if !request.is_idempotent || should_abort() => {

@@ -124,7 +124,8 @@ fn send(agent: &Agent, calls: Vec<Call>) -> Option<()> {
                 String::from_utf8_lossy(&response.body)
             );
         }
-        // One registration that the servers reject must not hold up the others.
+        // After a server error, request a retry but continue, so that one rejected registration does not hold up the others. Stop
+        // only if no server responds.
         if response.as_ref().is_none_or(|response| response.status >= 500) {
             lock(&agent.registry).mark_unsynced();
             result = None;

@@ -8,7 +8,8 @@ use crate::results::report::axis::{Axis, MARGIN, Scale, escape};
 use crate::results::report::plot::{Chart, Drawing, Line, LineStyle};
 use crate::results::report::tables;
 
-/// About the width of a phone screen, so that text is not scaled down there. Wider screens show several charts in a row.
+/// The width of a chart. It is about that of a phone screen, so that text is not scaled down there. Wider screens show several
+/// charts in a row.
 const WIDTH: f64 = 380.0;
 const HEIGHT: f64 = 260.0;
 /// The maximum line lengths of the title and the notes. They also fit in DejaVu Sans, the wide default font on Linux.

@@ -33,7 +33,8 @@ impl Point {
 
     fn name(&self) -> String {
         let version = self.cell["program"]["version"].as_str().unwrap_or_default();
-        // A label distinguishes two builds of one version. Systems other than quorate run as a single node.
+        // Show the label instead of the version if there is one, because it distinguishes two builds of one version. A system's
+        // name ends in `-N` for N nodes. Systems other than quorate run as a single node.
         let build = if self.text("label").is_empty() { version } else { self.text("label") };
         let (system, nodes) = self.text("system").split_once('-').unwrap_or((self.text("system"), "1"));
         format!("{system} {build}, {nodes} node{}", if nodes == "1" { "" } else { "s" })

@@ -255,7 +255,7 @@ fn an_external_service_host_is_resolved_to_its_addresses() {
         (client(1), vec!["3 db.example.com.".into(), "3 10.7.7.7".into()])
     );
 
-    // No recursor resolves the name.
+    // If both recursors time out, the answer contains only the host's name.
     send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::A))]);
     for _ in 0..2 {
         world.now.0 += 2_000_000_000;
@@ -275,7 +275,8 @@ fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     assert!(truncated.iter().all(|(_, bytes)| bytes.len() == queries[0].1.len()), "no longer than the question");
 }
 
-/// The order of answers reveals the state of the generator that shuffles them.
+/// The order of answers reveals the state of the generator that shuffles them. Query ids from the same generator would be
+/// predictable.
 #[test]
 fn the_ids_of_forwarded_queries_do_not_come_from_the_shuffling_generator() {
     let mut rng = quorate_base::Rng::new(7);

@@ -36,7 +36,7 @@ fn a_message_without_a_whole_header_gets_no_answer() {
     for length in 0..HEADER_LEN {
         assert_eq!(parse(&query[..length]).unwrap_err(), InvalidQuery::Ignore);
     }
-    // Answering a response could start an endless loop.
+    // A message that is itself a response is ignored too, because answering it could start an endless loop.
     assert_eq!(
         parse(&[&encode_header([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat()).unwrap_err(),
         InvalidQuery::Ignore

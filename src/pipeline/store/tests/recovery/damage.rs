@@ -157,7 +157,8 @@ fn corrupt_page_ranges(seeds: u64) {
         let mut rng = Rng::new(seed);
         let params = Params::tiny();
         let (mut disk, batches) = durable_log(3, &params, 40, rng.clone().between(100, 9000) as usize);
-        // Opening also records the watermark in the superblock, so even the last segment may then be lost completely.
+        // Reopen the log, which records the watermark (the durable index) in the superblock. Recovery then detects even the loss
+        // of the whole last segment.
         let (mut harness, _) = Harness::open(disk, &params);
         harness.settle();
         disk = harness.disk;
