@@ -19,6 +19,8 @@ pub(super) struct Connection {
     pub(super) last_received: Instant,
     /// The maximum size of a request body that the server accepts.
     pub(super) body_max: usize,
+    /// A flush fails if the server neither reads nor sends for this long.
+    pub(super) stall_timeout: Duration,
 }
 
 /// Buffered output of this size is sent without a `flush`.
@@ -55,8 +57,16 @@ impl Connection {
         socket.stream().set_nodelay(true)?;
         socket.stream().set_write_timeout(Some(WRITE_TIMEOUT))?;
         let last_received = Instant::now();
-        let mut conn =
-            Connection { socket, output: Vec::new(), input: Vec::new(), consumed: 0, last_received, body_max: 0 };
+        let stall_timeout = deadline.saturating_duration_since(last_received);
+        let mut conn = Connection {
+            socket,
+            output: Vec::new(),
+            input: Vec::new(),
+            consumed: 0,
+            last_received,
+            body_max: 0,
+            stall_timeout,
+        };
         wire::put_frame(&mut conn.output, RequestKind::Hello as u8, 0, &hello.encode());
         conn.flush()?;
         loop {
@@ -97,6 +107,7 @@ impl Connection {
 
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let mut sent = 0;
+        let mut stalled_since = None;
         let result = loop {
             if sent == self.output.len() && !self.socket.has_pending_output() {
                 break Ok(());
@@ -107,8 +118,15 @@ impl Connection {
             };
             match written {
                 Ok(0) if sent < self.output.len() => break Err(ErrorKind::WriteZero.into()),
-                Ok(count) => sent += count,
+                Ok(count) => {
+                    sent += count;
+                    stalled_since = None;
+                }
                 Err(error) if is_retryable(&error) => {
+                    let last_progress = self.last_received.max(*stalled_since.get_or_insert_with(Instant::now));
+                    if last_progress.elapsed() > self.stall_timeout {
+                        break Err(io::Error::new(ErrorKind::TimedOut, "the server has stopped reading"));
+                    }
                     if let Err(error) = self.receive(Instant::now() + WRITE_TIMEOUT) {
                         break Err(error);
                     }
@@ -167,4 +185,31 @@ fn is_retryable(error: &io::Error) -> bool {
 
 fn invalid_data(message: &'static str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flush_fails_if_the_server_stops_reading() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        stream.set_write_timeout(Some(WRITE_TIMEOUT)).unwrap();
+        // Without the timeout, the flush ends with another error when the listener closes.
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_secs(10));
+            drop(listener);
+        });
+        let mut conn = Connection {
+            socket: Socket::new(stream, "localhost", None).unwrap(),
+            output: vec![0; 64 << 20],
+            input: Vec::new(),
+            consumed: 0,
+            last_received: Instant::now(),
+            body_max: 0,
+            stall_timeout: Duration::from_millis(50),
+        };
+        assert_eq!(conn.flush().unwrap_err().kind(), ErrorKind::TimedOut);
+    }
 }

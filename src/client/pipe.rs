@@ -526,6 +526,7 @@ impl Pipe {
         let hello = Hello { session: session_id, ttl_ms, last_seen_revision: self.seen_revision };
         let tls = self.config.tls.as_ref().map(|tls| &tls.0);
         let mut conn = Connection::connect(server, tls, hello, self.config.connect_timeout)?;
+        conn.stall_timeout = self.config.timeout;
         self.connect_count += 1;
         // Resend in id order, so that a session's writes arrive in their original order.
         for pending in self.outstanding.values() {
