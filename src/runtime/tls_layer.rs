@@ -83,8 +83,7 @@ struct TlsState {
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory budget for clients that are handshaking or closing. The stage group does not see these connections, so it
-    /// cannot count them.
+    /// The memory budget for clients that are handshaking or closing. The stage group cannot count them.
     budget: Budget,
     /// The position in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. Earlier entries hold
     /// no memory of `budget`.
@@ -187,8 +186,7 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    /// Charges a handshaking or closing client to the budget. If it does not fit, closes this loop's oldest charged connections
-    /// until it does.
+    /// Charges a handshaking or closing client to the budget. Closes this loop's oldest charged connections until it fits.
     fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         while let Some(tls) = self.tls.as_deref_mut()
             && find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
@@ -474,8 +472,7 @@ impl TlsConn {
         SESSION_BYTES + INPUT_MAX.min(2 * self.incomplete_bytes_max)
     }
 
-    /// Charges this session and its output to `budget`. Returns false if they do not fit. Peers are not charged, because they
-    /// have limits of their own.
+    /// Charges this session and its output to `budget`. Returns false if they do not fit. Peers have limits of their own.
     fn charge_to(&mut self, budget: &Budget) -> bool {
         let bytes = self.memory_bytes()
             + self.pending_buffer.as_ref().map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());

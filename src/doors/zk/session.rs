@@ -323,8 +323,7 @@ impl Session {
         self.in_flight == 0 || self.in_flight_class.can_overlap(self.class_of(opcode))
     }
 
-    /// Returns the class of a request on this connection. If `reconfig` is disabled, it counts as an ordinary write, which the
-    /// realm rejects.
+    /// Classifies a request. If `reconfig` is disabled, it counts as an ordinary write, which the realm rejects.
     pub(super) fn class_of(&self, opcode: i32) -> RequestClass {
         if opcode == op::RECONFIG && self.is_reconfig_enabled { RequestClass::Reconfig } else { class_of(opcode) }
     }

@@ -566,9 +566,8 @@ impl Store {
     }
 
     /// Frees the oldest changes below `below_revision`, and returns true if none remain. One call frees at most `deletions`
-    /// deletions. Other changes need no key lookup, so `weight` of them count as one deletion. Skipped history blocks cost the
-    /// same as those that are read. Otherwise replicas would diverge, because one that has loaded the history from a snapshot
-    /// reads blocks that the others skip.
+    /// deletions. Other changes need no key lookup, so `weight` of them count as one. Skipped history blocks must count too, or
+    /// replicas would diverge: one that has loaded the history from a snapshot reads blocks that the others skip.
     pub fn free_history(&mut self, deletions: usize, weight: u64, below_revision: u64) -> bool {
         let revision_limit = if planted::is(Bug::FreeReadable) { self.revision } else { below_revision };
         let (mut remaining, mut is_done) = (deletions as u64 * weight, false);

@@ -140,6 +140,7 @@ impl World {
         let mut budget = QueryBudget { visits, resume: None };
         while self.tree.read_step(&query, &mut budget, &mut out) == Progress::Pending {
             budget.visits = visits;
+            self.disk.iter().for_each(|disk| disk.end_turn());
         }
         (i32::from_be_bytes(out[8..12].try_into().unwrap()), out[12..].to_vec())
     }
