@@ -67,7 +67,7 @@ pub const LEVEL: u16 = 2;
 
 /// Records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
-/// The visits that the fixed cost of a command covers.
+/// The number of record visits per command that are not charged as extra work.
 const COMMAND_BASE_VISITS: usize = 16;
 /// The fixed cost of a query, in visits.
 const QUERY_BASE_VISITS: usize = 2;

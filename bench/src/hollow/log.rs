@@ -37,7 +37,7 @@ impl Log {
         block
     }
 
-    /// Appends a batch on a follower, with the server's checks.
+    /// Appends a batch on a follower, and validates it as the real server does.
     pub fn append_replicated(&mut self, bytes: &[u8], disk: &mut impl Disk) {
         let batch = Batch::from_block(Block::from_slice(bytes)).expect("the leader seals whole batches");
         assert!(batch.index() == self.last_index.next() && batch.header().prev == self.chain);

@@ -1,4 +1,4 @@
-//! Membership: incarnations, founders that have not connected yet, plans of changes.
+//! Tests membership changes, incarnations, and initial members that have not connected yet.
 
 use quorate_base::{BootCount, Member, Membership, Role, Step};
 
