@@ -248,7 +248,7 @@ class Script:
         if dice < 0.008:
             return at, "return", None, None, None
         if dice < 0.010:
-            return at, "call", rng.choice([0, 13, 99, 500]), b"\0" * 16, None
+            return at, "call", rng.choice([0, 13, 99, 600]), b"\0" * 16, None
         if dice < 0.014:
             user = f"u{rng.randrange(3)}:p"
             scheme = rng.choice(["digest", "digest", "digest", "ip", "nosuch"])
