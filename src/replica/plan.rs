@@ -61,6 +61,10 @@ impl Replica {
         if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan {
             return Err(ProposeError::ChangePending);
         }
+        // The id 0 is reserved for local requests. A member with that id would receive the log reads of the apply stage.
+        if steps.iter().any(|step| matches!(step, Step::AddLearner { id: NodeId(0), .. })) {
+            return Err(ProposeError::InvalidVoterChange);
+        }
         if steps.len() > STEPS_MAX {
             return Err(ProposeError::TooManySteps);
         }
