@@ -321,7 +321,9 @@ impl Realm for Kv {
     }
 
     fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
-        for _ in 0..command.envelope.rejected_replies {
+        // No write has more operations than this. A larger count can come only from a faulty member.
+        const REPLIES_MAX: u32 = (quorate_state::PAYLOAD_MAX / size_of::<ops::ArchivedOp>()) as u32;
+        for _ in 0..command.envelope.rejected_replies.min(REPLIES_MAX) {
             reply::write_status(&mut effects.reply, crate::reject::status(command), self.store.revision);
         }
     }
