@@ -77,7 +77,7 @@ impl MemoryAccount {
         (self.limit / 4 * 3 - self.forward_budget.used() - self.handshake_budget.used()) / self.edges.len()
     }
 
-    /// The bytes that one edge's connections may use now, which is their guaranteed share plus whatever the other edges leave
+    /// The bytes that one edge's connections may use now, which is their guaranteed share plus the bytes that other edges leave
     /// unused.
     pub(crate) fn allowed_bytes(&self, edge_index: usize) -> usize {
         let others = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);

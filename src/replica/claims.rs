@@ -7,7 +7,7 @@
 //! | unknown to this node | in the newer configuration of a known member, or in the report of a trusted peer |
 //! | anyone, while this node joins | in the report of a trusted peer, because the replayed log names removed members too |
 //!
-//! A *trusted peer* is an address that the operator has configured. If nobody confirms a key, this node logs that and waits.
+//! A *trusted peer* is an address that the operator has configured. If no peer confirms a key, this node logs that and waits.
 
 use quorate_base::{Epoch, Fingerprint, Member, MemberId, Membership, Nanos, NodeId, Role};
 

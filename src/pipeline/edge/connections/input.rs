@@ -24,7 +24,7 @@ impl Connections {
         self.enforce_memory_limit(doors, net);
     }
 
-    /// Passes the buffered input and then `rest` to the session, and buffers whatever it does not consume.
+    /// Passes the buffered input and then `rest` to the session, and buffers the bytes that it does not consume.
     fn process_input(&mut self, doors: &mut Doors, conn: ConnId, mut rest: &[u8], net: &mut impl Net) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         connection.input_block = InputBlock::Unblocked;
