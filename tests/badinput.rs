@@ -77,7 +77,7 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     let second_run = run("format", &dir, &["--cluster", CLUSTER]);
     assert!(second_run.0 && second_run.1.contains("exists already"), "{}", second_run.1);
     let before = contents(&dir);
-    let (failed, output) = run("format", &dir, &["--once", "--cluster", CLUSTER]);
+    let (failed, output) = run("format", &dir, &["--ignore-formatted", "--cluster", CLUSTER]);
     assert!(!failed && before == contents(&dir), "{output}");
     let other_cluster = "ffffffffffffffffffffffffffffffff";
     assert_rejected(

@@ -53,7 +53,7 @@ fn key_commands_work_from_a_shell() {
     shell.check("get nobody", "", "", 3);
     shell.check("ls dir/ --values", "", "dir/b\tfrom standard input", 0);
 
-    let watch = shell.start("watch dir/ --prefix --from 2 --count 3", "");
+    let watch = shell.start("watch dir/ --prefix --rev 2 --count 3", "");
     shell.check("put dir/c 2", "", "", 0);
     shell.check("del dir/c", "", "", 0);
     shell.check("del dir/c", "", "", 3);

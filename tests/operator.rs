@@ -148,7 +148,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     let verified = run_ok(&["snapshot", "verify", path_str(&snapshot)]);
     assert!(verified.contains("intact"), "{verified}");
     let second_snapshot = cluster.dir.join("again");
-    retry_until_output(&with_cluster(&["snapshot", "save", path_str(&second_snapshot), "--existing"]), "");
+    retry_until_output(&with_cluster(&["snapshot", "save", path_str(&second_snapshot), "--stale"]), "");
 
     cluster.set_step("restoring the snapshot as a cluster of one");
     let (native, admin) = (free_port().to_string(), free_port().to_string());
@@ -209,7 +209,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     let output = run_failing(&with_cluster(&["snapshot", "save", path_str(&cluster.dir.join("never"))]));
     assert!(output.contains("no leader") && output.contains("1 of 3"), "{output}");
     let existing = cluster.dir.join("existing");
-    run_ok(&["snapshot", "save", path_str(&existing), "--existing", "--admin", &other.admin.to_string()]);
+    run_ok(&["snapshot", "save", path_str(&existing), "--stale", "--admin", &other.admin.to_string()]);
 }
 
 /// Goal: a node joins, becomes a voter, and leaves, all by commands.

@@ -125,11 +125,11 @@ fn each_call_requires_its_permission() {
             &key,
             "--tls-ca",
             &ca,
-            "--may-see",
+            "--admin-viewers",
             "CN=watcher,O=acme",
-            "--may-operate",
+            "--admin-operators",
             "CN=ann,O=acme",
-            "--may-read-all",
+            "--admin-readers",
             "CN=backup,O=acme",
         ],
     );
@@ -201,12 +201,12 @@ fn each_call_requires_its_permission() {
     };
     let snapshot = text(&dir.join("saved"));
     for (caller, args, fragments) in [
-        (1, vec!["status"], ["CN=eve,O=acme", "may-see"]),
-        (0, vec!["status"], ["--tls-cert", "may-see"]),
-        (3, vec!["transfer", "2"], ["CN=watcher,O=acme", "may-operate"]),
-        (3, vec!["member", "add", "2", "127.0.0.1:9"], ["CN=watcher,O=acme", "may-operate"]),
-        (4, vec!["snapshot", "save", &snapshot], ["CN=ann,O=acme", "may-read-all"]),
-        (4, vec!["snapshot", "save", &snapshot, "--existing"], ["CN=ann,O=acme", "may-read-all"]),
+        (1, vec!["status"], ["CN=eve,O=acme", "admin-viewers"]),
+        (0, vec!["status"], ["--tls-cert", "admin-viewers"]),
+        (3, vec!["transfer", "2"], ["CN=watcher,O=acme", "admin-operators"]),
+        (3, vec!["member", "add", "2", "127.0.0.1:9"], ["CN=watcher,O=acme", "admin-operators"]),
+        (4, vec!["snapshot", "save", &snapshot], ["CN=ann,O=acme", "admin-readers"]),
+        (4, vec!["snapshot", "save", &snapshot, "--stale"], ["CN=ann,O=acme", "admin-readers"]),
     ] {
         let (code, output) = tool(&callers[caller], &args);
         assert!(
@@ -303,7 +303,7 @@ fn a_command_does_not_send_the_admin_token() {
 #[test]
 fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
     let (tmp, etcd) = (temp_dir(), free_port());
-    let node = Server::start(tmp.path(), &["--zk", "off", "--etcd", &etcd.to_string(), "--connections", "32"]);
+    let node = Server::start(tmp.path(), &["--zk", "off", "--etcd", &etcd.to_string(), "--max-connections", "32"]);
     poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
     let is_served = |mut stream: &TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -101,14 +101,14 @@ fn a_port_or_directory_in_use_is_reported() {
 fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     let tmp = temp_dir();
     let limits = ["prlimit", "--memlock=65536:65536", QUORATE];
-    let stderr = expect_failure(&mut serve(&limits, &tmp.path().join("data"), &["--runtime", "ring"]));
+    let stderr = expect_failure(&mut serve(&limits, &tmp.path().join("data"), &["--runtime", "io_uring"]));
     assert_contains(&stderr, &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
 }
 
 #[test]
 fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
     let tmp = temp_dir();
-    let mut command = serve(&[QUORATE], &tmp.path().join("data"), &["--runtime", "ring"]);
+    let mut command = serve(&[QUORATE], &tmp.path().join("data"), &["--runtime", "io_uring"]);
     let stderr = expect_failure(forbid_io_uring(&mut command));
     assert_contains(&stderr, &["io_uring is filtered", "seccomp", "io_uring_setup"]);
 }

@@ -279,12 +279,12 @@ fn check_doors_with_tls(runtime: &str) {
 
 #[test]
 fn doors_accept_only_certificates_from_the_trusted_authority() {
-    check_doors_with_tls("ring");
+    check_doors_with_tls("io_uring");
 }
 
 #[test]
 fn tls_works_with_the_other_runtimes() {
-    check_doors_with_tls("poll");
+    check_doors_with_tls("epoll");
     #[cfg(feature = "glommio")]
     check_doors_with_tls("glommio");
 }

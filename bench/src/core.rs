@@ -169,7 +169,7 @@ pub fn run(args: Args) -> Result<(), String> {
             let channels = edge_channels.remove(0);
             let bench =
                 BenchNode { core, channels, origin, sent: 0, completed, stop, outstanding, payload, finished: false };
-            let bench = runtime::run(Runtime::Ring, setup, bench).expect("loop");
+            let bench = runtime::run(Runtime::IoUring, setup, bench).expect("loop");
             let status = bench.core.order.status(runtime::now());
             (status, thread_cpu_secs())
         }));

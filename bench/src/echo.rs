@@ -25,7 +25,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "listen")]
     to: Option<SocketAddr>,
     /// The event loop implementation for both sides.
-    #[arg(long, default_value = "ring")]
+    #[arg(long, default_value = "io_uring")]
     runtime: Runtime,
     #[arg(long, default_value_t = 32)]
     conns: usize,

@@ -127,7 +127,7 @@ fn serve(args: &Args, node: u8) -> Result<(), String> {
     let setup = LoopSetup { listeners, dir: Some(dir), ..LoopSetup::new(waker) };
     let ready_file = args.dir(node).join("ready");
     let stage_group = node::Node::new(node, args.address(PEER_PORT, LEADER), ready_file);
-    runtime::run(Runtime::Ring, setup, stage_group).map_err(|e| to_text(&e))?;
+    runtime::run(Runtime::IoUring, setup, stage_group).map_err(|e| to_text(&e))?;
     Ok(())
 }
 

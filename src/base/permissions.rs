@@ -17,9 +17,9 @@ impl Permission {
     /// The configuration key that grants this permission.
     pub fn config_key(self) -> &'static str {
         match self {
-            Permission::View => "may-see",
-            Permission::Operate => "may-operate",
-            Permission::ReadAll => "may-read-all",
+            Permission::View => "admin-viewers",
+            Permission::Operate => "admin-operators",
+            Permission::ReadAll => "admin-readers",
         }
     }
 }

@@ -12,10 +12,10 @@ pub enum MoveCommand {
         restart: bool,
     },
     Rehearse,
-    /// Makes this cluster the primary. With `leave_clients`, proceeds even if other clients still watch etcd. `is_port_closed`
+    /// Makes this cluster the primary. With `ignore_clients`, proceeds even if other clients still watch etcd. `is_port_closed`
     /// confirms that other clients cannot reach etcd's client port.
     Switch {
-        leave_clients: bool,
+        ignore_clients: bool,
         is_port_closed: bool,
         pause_max: Nanos,
     },
@@ -37,7 +37,7 @@ impl MoveCommand {
     /// The default limit on the write pause. It leaves time to abort a rollback within one second.
     pub const PAUSE_MAX: Nanos = crate::shared::ms(900);
     pub const SWITCH: MoveCommand =
-        MoveCommand::Switch { leave_clients: false, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
+        MoveCommand::Switch { ignore_clients: false, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
 
     /// Parses the name and the query of an admin request.
@@ -50,10 +50,10 @@ impl MoveCommand {
         };
         Ok(match name {
             "check" => MoveCommand::Check,
-            "start" => MoveCommand::Start { restart: has_flag("again") },
+            "start" => MoveCommand::Start { restart: has_flag("reload") },
             "rehearse" => MoveCommand::Rehearse,
             "switch" => MoveCommand::Switch {
-                leave_clients: has_flag("leave-clients"),
+                ignore_clients: has_flag("ignore-clients"),
                 is_port_closed: has_flag("port-closed"),
                 pause_max,
             },

@@ -59,7 +59,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     match &state.verification {
         None => add(true, "there is no proof yet that both systems hold the same"),
         Some(verification) => match &verification.failure {
-            Some(reason) => add(false, &format!("the proof has failed: {reason}. Run `quorate move start --again`")),
+            Some(reason) => add(false, &format!("the proof has failed: {reason}. Run `quorate move start --reload`")),
             None if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
                 add(true, "the last proof is too old")
             }
@@ -84,11 +84,11 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     if state.is_sealed {
         add(true, "etcd still has the seal of the last switch");
     }
-    let MoveCommand::Switch { leave_clients, is_port_closed, .. } = command else { return blockers };
+    let MoveCommand::Switch { ignore_clients, is_port_closed, .. } = command else { return blockers };
     if view.is_nearly_full {
         add(
             false,
-            "the history or the data is near this cluster's limit: compact etcd, or raise --etcd-keep and --etcd-quota",
+            "the history or the data is near this cluster's limit: compact etcd, or raise --etcd-retention and --etcd-quota",
         );
     }
     if view.is_auth_enabled && !is_port_closed {
@@ -97,7 +97,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
             "etcd's users could write there after the switch: close its client port to them, and pass --port-closed",
         );
     }
-    for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !leave_clients)
+    for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !ignore_clients)
     {
         match member.client_counts {
             Some((0, _)) => {}
@@ -108,14 +108,14 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
                 add(
                     false,
                     &format!(
-                        "{} has {watches} watches of other clients: move them, or pass --leave-clients",
+                        "{} has {watches} watches of other clients: move them, or pass --ignore-clients",
                         server.url()
                     ),
                 );
             }
             None => add(
                 false,
-                &format!("{} shows no metrics, so its clients are unknown: pass --leave-clients", server.url()),
+                &format!("{} shows no metrics, so its clients are unknown: pass --ignore-clients", server.url()),
             ),
         }
     }

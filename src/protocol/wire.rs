@@ -106,7 +106,9 @@ pub enum ErrorCode {
     NoSession = ERROR_CODE_BASE + 7,
     #[error("this server's state is older than what the client has seen; ask with a quorum check, or another server")]
     ServerBehind = ERROR_CODE_BASE + 8,
-    #[error("this address has as many connections as it may; close some, or raise --native-per-address of the server")]
+    #[error(
+        "this address has as many connections as it may; close some, or raise --native-max-conns-per-address of the server"
+    )]
     TooManyConnections = ERROR_CODE_BASE + 9,
 }
 

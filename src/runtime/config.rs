@@ -21,12 +21,13 @@ use crate::mover;
 
 /// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum Runtime {
     /// An event loop on io_uring.
-    Ring,
+    #[value(name = "io_uring")]
+    IoUring,
     /// An event loop on epoll and helper threads, for systems that forbid io_uring.
-    Poll,
+    Epoll,
     /// A glommio executor, in builds with the Cargo feature `glommio`.
     Glommio,
 }
@@ -35,7 +36,7 @@ pub enum Runtime {
 /// features do not work.
 const HOLD_LEVEL_MIN: u16 = 2;
 
-pub(crate) const NO_GLOMMIO: &str = "this build has no glommio; choose `ring`, or build with `--features glommio`";
+pub(crate) const NO_GLOMMIO: &str = "this build has no glommio; choose `io_uring`, or build with `--features glommio`";
 
 keys! {
     /// Every key of the configuration file is also a flag, which takes precedence. If neither is given, the default in the key's
@@ -43,10 +44,10 @@ keys! {
     pub struct Args {
         /// This node's id, 1 to 255, unique in the cluster.
         pub node: u8,
-        /// Directory of the log and the snapshots [default: ./quorate-data]
+        /// Directory of the log and the checkpoints [default: ./quorate-data]
         pub data: PathBuf,
-        /// Size limit of the data directory, including log and snapshots, such as 20G; writes that add data are rejected before a
-        /// majority would exceed it [default: the space of its file system]
+        /// Size limit of the data directory, including log and checkpoints, such as 20G; writes that add data are rejected before
+        /// a majority would exceed it [default: the space of its file system]
         pub disk: Size,
         /// Memory limit of the process, such as 8G; above it, keys and znodes that were not used recently are kept on disk only
         /// [default: four fifths of the machine's memory, or of the container's limit]
@@ -58,7 +59,7 @@ keys! {
         #[arg(value_delimiter = ',')]
         pub members: Vec<String>,
         /// Peer addresses of current members, as ADDR:PORT or HOST:PORT. This node asks them for the keys of members that it does
-        /// not know, and believes them [default: the addresses in `members` while this node joins, and none afterwards]
+        /// not know, and trusts their responses [default: the addresses in `members` while this node joins, and none afterwards]
         #[arg(value_delimiter = ',')]
         pub trusted_peers: Vec<String>,
         /// Where this node listens for peers [default: this node's address in `members`]
@@ -71,23 +72,23 @@ keys! {
         pub peer_secret_optional: bool,
         /// Address of the admin port [default: 127.0.0.1:7470]
         pub admin: SocketAddr,
-        /// A client that may see status, metrics and connections at the admin port: a certificate's subject, as `openssl x509
+        /// A client that may view status, metrics and connections at the admin port: a certificate's subject, as `openssl x509
         /// -noout -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default without any
-        /// --may-* flag: on loopback all clients may see, and other permissions need the file admin-token of the data directory;
-        /// elsewhere clients have only /healthz and /readyz]
+        /// of the three lists: on loopback all clients are viewers, and other permissions need the file admin-token of the data
+        /// directory; elsewhere clients have only /healthz and /readyz]
         #[arg(value_name = "SUBJECT")]
-        pub may_see: Vec<String>,
-        /// A client that may change members and transfer leadership. This includes --may-see.
+        pub admin_viewers: Vec<String>,
+        /// A client that may change members and transfer leadership. This includes --admin-viewers.
         #[arg(value_name = "SUBJECT")]
-        pub may_operate: Vec<String>,
-        /// A client that may read all data in snapshots and on the dashboard, regardless of ACLs. This includes --may-see.
+        pub admin_operators: Vec<String>,
+        /// A client that may read all data in snapshots and on the dashboard, regardless of ACLs. This includes --admin-viewers.
         #[arg(value_name = "SUBJECT")]
-        pub may_read_all: Vec<String>,
+        pub admin_readers: Vec<String>,
         /// Whether authorised users can change the cluster from the dashboard [default: only if permissions are configured, or
         /// clients must present a certificate]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub admin_write: bool,
-        /// PEM file of this node's certificate, followed by intermediates. Enables TLS for the native door, the admin port and
+        /// PEM file of this node's certificate, followed by intermediates. Enables TLS for native clients, the admin port and
         /// peer connections. Peers expect the name node-ID.quorate in the certificate.
         pub tls_cert: PathBuf,
         /// PEM file of the private key for --tls-cert.
@@ -98,29 +99,29 @@ keys! {
         /// those of --tls-cert, --tls-key and --tls-ca are reloaded when they change, and on HUP.
         pub tls_crl: PathBuf,
         /// Whether a client must present a certificate [default: required]
-        pub tls_clients: ClientAuth,
-        /// Allow doors and peers to listen on non-loopback addresses without TLS. Any client that can reach a port may then read
-        /// and write.
+        pub tls_client_auth: ClientAuth,
+        /// Allow the client and peer ports to listen on non-loopback addresses without TLS. Any client that can reach a port may
+        /// then read and write.
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub plaintext: bool,
         /// Number of CPU cores to use [default: all cores of the machine]
         pub cores: usize,
-        /// Whether loops are pinned to cores [default: auto, if each loop has its own core]
+        /// Whether event loops are pinned to cores [default: auto, if each loop has its own core]
         pub pin: PinPolicy,
-        /// The I/O runtime [default: ring, or poll where io_uring is forbidden]
+        /// The I/O runtime [default: io_uring, or epoll where io_uring is forbidden]
         pub runtime: Runtime,
-        /// Whether the leader compacts the native realm's history when it nears its budget [default: true]
+        /// Whether the leader compacts the history of the native and etcd keys when it nears its budget [default: true]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
-        pub kv_compacts: bool,
-        /// Client connections per loop [default: as many as the limit of open files allows, up to 50000]
-        pub connections: usize,
+        pub kv_auto_compact: bool,
+        /// Maximum client connections per event loop [default: as many as the open file limit allows, up to 50000]
+        pub max_connections: usize,
         /// Milliseconds between a leader's heartbeats [default: 100]
         pub heartbeat_ms: u64,
-        /// The election timeout: milliseconds without a leader until an election [default: 900]
-        pub patience_ms: u64,
+        /// Milliseconds that a follower waits for a heartbeat before it starts an election [default: 900]
+        pub election_timeout_ms: u64,
         /// Serve linearizable reads under a leader lease, without contacting the other members. This requires that no node's
         /// clock runs a third faster than another's, or stops. After a leader fails, the others wait until its lease expires.
-        /// Before you switch this off, keep the node stopped for --patience-ms [default: no]
+        /// Before you switch this off, keep the node stopped for --election-timeout-ms [default: no]
         pub lease_reads: bool,
         /// Keep the cluster from rising above this feature level, so that all members can return to an older release: 2 for
         /// 0.2.1. It never lowers the level [default: the level rises once all members support it]
@@ -186,7 +187,7 @@ pub struct Config {
     pub runtime: Option<Runtime>,
     /// The maximum number of client connections per loop. If `None`, it is derived from the open file limit.
     pub connections_max: Option<usize>,
-    pub kv_compacts: bool,
+    pub kv_auto_compact: bool,
     pub heartbeat: Nanos,
     pub election_timeout: Nanos,
     pub lease_reads: bool,
@@ -257,7 +258,7 @@ impl Args {
 
     /// Derives the permissions for an admin port that listens on `admin`.
     fn permissions(&self, admin: SocketAddr, tls: Option<ClientAuth>) -> Result<Permissions, ConfigError> {
-        let subjects = [&self.may_see, &self.may_operate, &self.may_read_all];
+        let subjects = [&self.admin_viewers, &self.admin_operators, &self.admin_readers];
         if admin.ip().is_loopback() && subjects.iter().all(|names| names.is_none()) {
             return Ok(Permissions::ByToken { requires_cert: tls == Some(ClientAuth::Required) });
         }
@@ -346,8 +347,8 @@ impl Args {
         if cores == 0 {
             return Err(config_error("cores", "at least 1; leave it out to use those of the machine"));
         }
-        if self.connections.is_some_and(|count| !(1..=CONNECTIONS_MAX).contains(&count)) {
-            return Err(config_error("connections", format!("from 1 to {CONNECTIONS_MAX}")));
+        if self.max_connections.is_some_and(|count| !(1..=CONNECTIONS_MAX).contains(&count)) {
+            return Err(config_error("max-connections", format!("from 1 to {CONNECTIONS_MAX}")));
         }
         if self.memory.is_some_and(|Size(bytes)| bytes < crate::budget::BUDGET_MIN) {
             return Err(config_error("memory", format!("at least {}M", crate::budget::BUDGET_MIN >> 20)));
@@ -356,10 +357,10 @@ impl Args {
             return Err(config_error("hold-feature-level", format!("at least {HOLD_LEVEL_MIN}, the level of 0.2.1")));
         }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
-        let election_timeout = self.patience_ms.unwrap_or(900);
+        let election_timeout = self.election_timeout_ms.unwrap_or(900);
         if heartbeat == 0 || election_timeout < 3 * heartbeat {
             return Err(config_error(
-                "patience-ms",
+                "election-timeout-ms",
                 format!(
                     "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late packet would depose the leader"
                 ),
@@ -392,8 +393,8 @@ impl Args {
                 }
                 runtime => runtime,
             },
-            connections_max: self.connections,
-            kv_compacts: self.kv_compacts.unwrap_or(true),
+            connections_max: self.max_connections,
+            kv_auto_compact: self.kv_auto_compact.unwrap_or(true),
             heartbeat: Nanos::from_millis(heartbeat),
             election_timeout: Nanos::from_millis(election_timeout),
             lease_reads: self.lease_reads.unwrap_or(false),

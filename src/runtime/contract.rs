@@ -26,8 +26,8 @@ mod peers;
 mod ports;
 
 const RUNTIMES: [Runtime; 2 + cfg!(feature = "glommio") as usize] = [
-    Runtime::Ring,
-    Runtime::Poll,
+    Runtime::IoUring,
+    Runtime::Epoll,
     #[cfg(feature = "glommio")]
     Runtime::Glommio,
 ];
@@ -436,7 +436,7 @@ fn a_round_trip_costs_one_io_uring_enter() {
         return; // Requires Linux 6.12 or later.
     }
     let counters = Arc::new(LoopCounters::default());
-    let harness = start_harness(Runtime::Ring, TestStage::default(), |setup| setup.counters = counters.clone());
+    let harness = start_harness(Runtime::IoUring, TestStage::default(), |setup| setup.counters = counters.clone());
     let mut stream = connect(harness.echo);
     stream.set_nodelay(true).unwrap();
     for n in 0..200u8 {

@@ -67,8 +67,8 @@ use crate::config::Runtime;
 /// Runs a stage group on this thread until it finishes, and returns the group.
 pub fn run<S: StageGroup>(runtime: Runtime, setup: LoopSetup, stage_group: S) -> io::Result<S> {
     match runtime {
-        Runtime::Ring => event_loop::run(kernel::Ring::open, setup, stage_group),
-        Runtime::Poll => event_loop::run(kernel::Epoll::open, setup, stage_group),
+        Runtime::IoUring => event_loop::run(kernel::Ring::open, setup, stage_group),
+        Runtime::Epoll => event_loop::run(kernel::Epoll::open, setup, stage_group),
         #[cfg(feature = "glommio")]
         Runtime::Glommio => glommio::run(setup, stage_group),
         #[cfg(not(feature = "glommio"))]

@@ -82,7 +82,7 @@ pub fn serve_with(
     (tuning.timing.heartbeat, tuning.timing.election_timeout) = (config.heartbeat, config.election_timeout);
     tuning.timing.lease = config.lease_reads;
     tuning.level_cap = config.hold_feature_level;
-    tuning.kv_auto_compaction = config.kv_compacts.then_some(u64::MAX);
+    tuning.kv_auto_compaction = config.kv_auto_compact.then_some(u64::MAX);
     let memory_budget = config.memory_limit.unwrap_or_else(budget::default);
     budget::apply(memory_budget, &mut tuning);
     tuning.checkpoints.sleep = |time| std::thread::sleep(std::time::Duration::from_nanos(time.0));

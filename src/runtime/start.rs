@@ -77,7 +77,7 @@ pub enum StartError {
 /// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops divide 1 MiB among
 /// them, with a minimum of 8 buffers each.
 pub fn buffer_count(runtime: Runtime, loops: usize) -> u16 {
-    let per_loop = if runtime == Runtime::Ring { 128 / loops.max(1) } else { 128 };
+    let per_loop = if runtime == Runtime::IoUring { 128 / loops.max(1) } else { 128 };
     (1 << per_loop.max(1).ilog2()).clamp(8, 128)
 }
 
@@ -85,7 +85,7 @@ pub fn buffer_count(runtime: Runtime, loops: usize) -> u16 {
 /// 128 across all loops). Log blocks are not registered (see the design decision on syncing). The state and the channels use
 /// ordinary memory.
 pub fn locked_bytes(loops: usize) -> usize {
-    loops * kernel::footprint(buffer_count(Runtime::Ring, loops))
+    loops * kernel::footprint(buffer_count(Runtime::IoUring, loops))
 }
 
 /// File descriptors reserved for peers, the log, snapshots and the admin port.
@@ -122,13 +122,13 @@ pub fn clients_max(config: &Config) -> usize {
 /// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
 pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     let runtime = match config.runtime {
-        Some(Runtime::Poll) => Runtime::Poll,
+        Some(Runtime::Epoll) => Runtime::Epoll,
         Some(wanted) => check_ring(config.loops.len()).map(|()| wanted)?,
         None => match check_ring(config.loops.len()) {
-            Ok(()) => Runtime::Ring,
+            Ok(()) => Runtime::IoUring,
             Err(error) => {
                 tracing::warn!("{error}. The node uses epoll and threads instead, which takes more CPU per write");
-                Runtime::Poll
+                Runtime::Epoll
             }
         },
     };
@@ -141,7 +141,7 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     if hard < wanted {
         tracing::warn!(
             "at most {hard} files may be open, so this node accepts fewer clients than configured; raise the limit with \
-             `ulimit -Hn {wanted}` (LimitNOFILE= in a systemd unit) or lower --connections"
+             `ulimit -Hn {wanted}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
         );
     }
     if let Some(name) = slow_clock_source() {

@@ -28,7 +28,7 @@ const TARGET: usize = 1;
 const FAULT_DURATION: Nanos = Nanos(30_000_000_000);
 const TIMEOUT: Nanos = Nanos(40_000_000_000);
 const SWITCH: MoveCommand =
-    MoveCommand::Switch { leave_clients: true, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
+    MoveCommand::Switch { ignore_clients: true, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
 
 #[derive(clap::Args)]
 pub struct Args {

@@ -30,7 +30,7 @@ pub struct Args {
     #[arg(long)]
     port_offset: Option<u16>,
     /// Maximum client connections per node [default: as in its configuration]
-    #[arg(long)]
+    #[arg(long = "max-connections")]
     connections: Option<usize>,
     /// Number of cores among which each node divides its work [default: its share of the machine's]
     #[arg(long)]

@@ -22,7 +22,7 @@ pub enum Export {
 pub struct Args {
     /// The output file, which must not exist.
     file: PathBuf,
-    /// The etcd door of one node.
+    /// The etcd client address of one node.
     #[arg(long, default_value = "127.0.0.1:2379", value_name = "ADDRESS:PORT")]
     endpoint: String,
     /// NAME:PASSWORD of a user with the role root, if authentication is on.

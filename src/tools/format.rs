@@ -22,7 +22,7 @@ pub struct Args {
     #[arg(long)]
     join: bool,
     /// Succeed without changes if the directory is already formatted. Useful for scripts that run before each start.
-    #[arg(long)]
+    #[arg(long = "ignore-formatted")]
     once: bool,
     #[command(flatten)]
     keys: config::Args,

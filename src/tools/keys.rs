@@ -38,7 +38,7 @@ pub struct Args {
 
 #[derive(clap::Args)]
 pub struct ConnectArgs {
-    /// Native doors of the cluster's nodes, tried in turn [default: 127.0.0.1:7411]
+    /// Native client addresses of the cluster's nodes, tried in turn [default: 127.0.0.1:7411]
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS:PORT", global = true)]
     server: Vec<String>,
     /// The cluster.json of a `quorate dev`, from which the servers are read.

@@ -38,7 +38,7 @@ enum Step {
     Start {
         /// Discard the existing copy and load it again.
         #[arg(long)]
-        again: bool,
+        reload: bool,
         #[command(flatten)]
         nodes: AdminTargets,
     },
@@ -55,7 +55,7 @@ enum Step {
     Switch {
         /// Switch even if other clients still have watches on etcd.
         #[arg(long)]
-        leave_clients: bool,
+        ignore_clients: bool,
         /// Confirm that only this cluster can reach etcd's client port. Needed if etcd has authentication on.
         #[arg(long)]
         port_closed: bool,
@@ -105,8 +105,8 @@ pub fn run(args: Args) -> Result<(), String> {
         |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
     match args.step {
         Step::Check(nodes) => run_command(&nodes, "check").map(|_| println!("nothing stands in the way of a move")),
-        Step::Start { again: reload, nodes } => {
-            run_command(&nodes, &format!("start?{}", query(&[("again", reload)])))?;
+        Step::Start { reload, nodes } => {
+            run_command(&nodes, &format!("start?{}", query(&[("reload", reload)])))?;
             await_verification(&nodes)
         }
         Step::Status { json: true, nodes } => fetch_report(&nodes).map(|report| println!("{report:#}")),
@@ -114,9 +114,9 @@ pub fn run(args: Args) -> Result<(), String> {
         Step::Rehearse(nodes) => {
             run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
         }
-        Step::Switch { leave_clients, port_closed, pause, consent, nodes } => {
+        Step::Switch { ignore_clients, port_closed, pause, consent, nodes } => {
             consent.confirm("Fence etcd, and let this cluster lead?")?;
-            let flags = query(&[("leave-clients", leave_clients), ("port-closed", port_closed)]);
+            let flags = query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
             let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
             println!("this cluster leads; no writes for {} ms", result["pause_ms"]);
             Ok(())

@@ -31,7 +31,7 @@ enum Action {
         #[arg(required_unless_present_any = ["to", "to_command"])]
         file: Option<PathBuf>,
         /// Save one node's current state, which may be stale, without contacting the leader.
-        #[arg(long)]
+        #[arg(long = "stale")]
         existing: bool,
         #[command(flatten)]
         kept: backup::BackupArgs,

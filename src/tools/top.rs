@@ -19,7 +19,7 @@ pub struct Args {
     #[command(flatten)]
     nodes: AdminTargets,
     /// Seconds between two updates, 1 or more.
-    #[arg(long, default_value_t = 1, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long = "interval", default_value_t = 1, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     every: u64,
     /// Show the cluster once, and exit.
     #[arg(long)]

@@ -131,15 +131,15 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             "tickTime" => tick = number()?,
             "minSessionTimeout" => min_timeout = value.parse().ok(),
             "maxSessionTimeout" => max_timeout = value.parse().ok(),
-            "maxClientCnxns" => zk.zk_per_address = Some(number()?),
+            "maxClientCnxns" => zk.zk_max_conns_per_address = Some(number()?),
             "4lw.commands.whitelist" => {
-                zk.zk_words = Some(value.split(',').map(|word| word.trim().to_string()).collect());
+                zk.zk_four_letter_words = Some(value.split(',').map(|word| word.trim().to_string()).collect());
             }
             // In ZooKeeper, this key enables nodes with a TTL. It is off by default there.
             "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(value == "true"),
             "enforceQuota" => zk.zk_enforce_quota = Some(value == "true"),
-            "jute.maxbuffer" => zk.zk_frame = Some(number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT)),
-            "DigestAuthenticationProvider.superDigest" => zk.zk_super = Some(value.to_string()),
+            "jute.maxbuffer" => zk.zk_max_request_bytes = Some(number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT)),
+            "DigestAuthenticationProvider.superDigest" => zk.zk_super_digest = Some(value.to_string()),
             "secureClientPort" => secure_port = Some(number()? as u16),
             "secureClientPortAddress" => secure_address = value.to_string(),
             _ if key.starts_with("ssl.") && key.ends_with("Store.location") && !value.ends_with(".pem") => {
@@ -154,7 +154,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             "ssl.trustStore.location" => args.tls_ca = Some(value.into()),
             "ssl.clientAuth" => {
                 let is_required = value.eq_ignore_ascii_case("need");
-                args.tls_clients = Some(if is_required { ClientAuth::Required } else { ClientAuth::Optional });
+                args.tls_client_auth = Some(if is_required { ClientAuth::Required } else { ClientAuth::Optional });
             }
             "ssl.quorum.keyStore.location" => {
                 let quorum_tls = quorum_tls.get_or_insert_with(tls::TlsOptions::default);
@@ -172,11 +172,11 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             "enforce.auth.enabled" => enforces_auth = value == "true",
             "enforce.auth.schemes" => auth_schemes = value.split(',').map(|scheme| scheme.trim().to_string()).collect(),
             "sessionRequireClientSASLAuth" if value == "true" => {
-                zk.zk_demand = Some(vec!["sasl".to_string()]);
+                zk.zk_required_auth = Some(vec!["sasl".to_string()]);
             }
             "localSessionsEnabled" => has_local_sessions = value == "true",
             "localSessionsUpgradingEnabled" => allows_upgrade = value == "true",
-            "superUser" => zk.zk_sasl_super = Some(value.to_string()),
+            "superUser" => zk.zk_sasl_superuser = Some(value.to_string()),
             _ if key.starts_with("authProvider.") && value.ends_with(".SASLAuthenticationProvider") => {
                 has_sasl = true;
             }
@@ -193,7 +193,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
     zk.zk_local_sessions =
         has_local_sessions.then_some(if allows_upgrade { LocalSessionMode::Upgrade } else { LocalSessionMode::On });
     if enforces_auth {
-        zk.zk_demand.get_or_insert(auth_schemes);
+        zk.zk_required_auth.get_or_insert(auth_schemes);
     }
     zk.zk_timeout_ms = Some(vec![min_timeout.unwrap_or(2 * tick), max_timeout.unwrap_or(20 * tick)]);
     if let Some(dir) = &args.data {

@@ -83,7 +83,7 @@ impl TestCluster {
         let flags = format!(
             "--node {id} --data node-{id} --peer-secret secret --disk 200M --cores 1 --pin no \
              --peer {peer} --admin {admin} --native {native} --zk {zk} --consul {consul} \
-             --may-see anybody --may-operate anybody --may-read-all anybody"
+             --admin-viewers anybody --admin-operators anybody --admin-readers anybody"
         );
         let mut command = Command::new(QUORATE);
         command.current_dir(&self.dir).args(args).args(flags.split(' '));

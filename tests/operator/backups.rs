@@ -22,7 +22,7 @@ fn backups_fail_over_to_another_member() {
     // The backup command knows only this member's admin address.
     let contact = cluster.follower();
     let admin = cluster.node(contact).admin.to_string();
-    let flags = ["--every", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
+    let flags = ["--interval", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
     let mut command = Command::new(QUORATE);
     command.args(["snapshot", "save"]).args(flags).stdout(Stdio::null());
     let _saver = Server(command.spawn().unwrap());

@@ -110,7 +110,7 @@ fn a_running_node_reloads_its_configuration() {
             format!("data = {data:?}\nadmin = \"{admin}\"\nnative = \"{}\"\nzk = \"off\"\ncores = 1\n", free_port());
         std::fs::write(&file, format!("{base_config}{extra_config}\n")).unwrap();
     };
-    let write = |extra_config: &str| write_at(admin, &format!("may-see = [\"anybody\"]\n{extra_config}"));
+    let write = |extra_config: &str| write_at(admin, &format!("admin-viewers = [\"anybody\"]\n{extra_config}"));
     write("");
     let _server = Server::start(&["--config", path_str(&file)]);
     let delete_plan =
@@ -123,10 +123,10 @@ fn a_running_node_reloads_its_configuration() {
     let is_reported = || get(admin, "/status").contains("changes the address").then_some(());
     poll_until(TIMEOUT, is_reported).expect("the status says why nothing changes");
     is_denied().expect("operations are still refused");
-    write("may-operate = [\"anybody\"]");
+    write("admin-operators = [\"anybody\"]");
     let is_allowed = || delete_plan("200").or_else(|| delete_plan("409"));
     poll_until(TIMEOUT, is_allowed).expect("the new file is in force");
-    write("may-operate = [\"anybody\"]\nmay-fly = true");
+    write("admin-operators = [\"anybody\"]\nmay-fly = true");
     let is_reported = || get(admin, "/status").contains("unknown field `may-fly`").then_some(());
     poll_until(TIMEOUT, is_reported).expect("the status says why the newest is not");
     is_allowed().expect("the one before stays in force");

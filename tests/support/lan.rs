@@ -103,7 +103,7 @@ impl Lan {
         let text = format!(
             "node = {id}\ndata = {:?}\ncluster = \"{:032x}\"\nmembers = [{members}]\ncores = 1\npin = \"no\"\n\
              native = \"{host}:7411\"\ndisk = \"300M\"\nadmin = \"{host}:7470\"\nzk = \"off\"\nplaintext = true\n\
-             peer-secret = {secret:?}\nmay-see = [\"anybody\"]\n",
+             peer-secret = {secret:?}\nadmin-viewers = [\"anybody\"]\n",
             self.dir.join(format!("node-{id}")),
             0x1a4
         );

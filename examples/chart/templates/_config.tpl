@@ -9,32 +9,32 @@
 {{- end }}
 
 {{- $own := list "anybody" }}
-{{- $see := $v.rights.see }}
+{{- $viewers := $v.admin.viewers }}
 {{- if $tls }}
-  {{- $own = list ($v.rights.members | default (printf "CN=%s" (include "quorate.fullname" .))) }}
-  {{- if $tls.generated }}{{ $see = append $see "CN=client" }}{{ end }}
+  {{- $own = list ($v.admin.members | default (printf "CN=%s" (include "quorate.fullname" .))) }}
+  {{- if $tls.generated }}{{ $viewers = append $viewers "CN=client" }}{{ end }}
   {{- $_ := set $config "tls-ca" (print "/etc/quorate-tls/" $v.auth.client.caFilename) }}
   {{- $_ = set $config "tls-cert" (print "/etc/quorate-tls/" $v.auth.client.certFilename) }}
   {{- $_ = set $config "tls-key" (print "/etc/quorate-tls/" $v.auth.client.certKeyFilename) }}
-  {{- $_ = set $config "tls-clients" ($v.auth.client.enableAuthentication | ternary "required" "optional") }}
+  {{- $_ = set $config "tls-client-auth" ($v.auth.client.enableAuthentication | ternary "required" "optional") }}
 {{- else }}
-  {{- if without (concat $see $v.rights.operate $v.rights.readAll) "anybody" }}
-    {{- fail "rights names a certificate, but TLS is off; set auth.client.secureTransport" }}
+  {{- if without (concat $viewers $v.admin.operators $v.admin.readers) "anybody" }}
+    {{- fail "admin names a certificate, but TLS is off; set auth.client.secureTransport" }}
   {{- end }}
   {{- $_ := set $config "peer-secret" "/etc/quorate-peer/peer" }}
 {{- end }}
 {{- $_ := set $config "plaintext" (not (and $tls $v.auth.client.enableAuthentication $v.service.disableBaseClientPort)) }}
-{{- $_ = set $config "may-see" $see }}
-{{- $_ = set $config "may-operate" (concat $own $v.rights.operate) }}
-{{- $_ = set $config "may-read-all" ($v.disasterRecovery.enabled | ternary (concat $own $v.rights.readAll) $v.rights.readAll) }}
+{{- $_ = set $config "admin-viewers" $viewers }}
+{{- $_ = set $config "admin-operators" (concat $own $v.admin.operators) }}
+{{- $_ = set $config "admin-readers" ($v.disasterRecovery.enabled | ternary (concat $own $v.admin.readers) $v.admin.readers) }}
 
 {{- if and $v.auth.rbac.create (not $ports.etcd) }}
   {{- fail "auth.rbac.create needs the etcd port; add etcd to protocols" }}
 {{- end }}
 {{- if or $ports.zk (get $ports "zk-tls") }}
-  {{- $_ = set $config "zk-per-address" (int $v.maxClientCnxns) }}
+  {{- $_ = set $config "zk-max-conns-per-address" (int $v.maxClientCnxns) }}
   {{- $_ = set $config "zk-timeout-ms" (list 4000 (int $v.maxSessionTimeout)) }}
-  {{- $_ = set $config "zk-words" (nospace $v.fourlwCommandsWhitelist | splitList ",") }}
+  {{- $_ = set $config "zk-four-letter-words" (nospace $v.fourlwCommandsWhitelist | splitList ",") }}
   {{- if $v.auth.client.enabled }}{{ $_ = set $config "zk-sasl" "/etc/quorate-sasl/jaas.conf" }}{{ end }}
 {{- end }}
 

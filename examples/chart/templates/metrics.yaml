@@ -39,7 +39,7 @@ spec:
         cert: { secret: { name: {{ $full }}-client-tls, key: tls.crt } }
         keySecret: { name: {{ $full }}-client-tls, key: tls.key }
       {{- else if $tls }}
-        {{- fail (printf "the %s needs a client certificate; set its tlsConfig, and add the subject to rights.see" $kind) }}
+        {{- fail (printf "the %s needs a client certificate; set its tlsConfig, and add the subject to admin.viewers" $kind) }}
       {{- end }}
 {{- end }}
 {{- end }}

@@ -50,7 +50,7 @@ keys! {
         /// own loopback and link-local addresses]
         pub consul_check_nets: Nets,
         /// Maximum Consul connections from one address, 0 for unlimited [default: 1000, or unlimited on loopback]
-        pub consul_per_address: u32,
+        pub consul_max_conns_per_address: u32,
     }
 }
 
@@ -121,7 +121,10 @@ impl quorate_door::Server for Server {
             acl_mode: args.consul_acl.unwrap_or_default(),
             management_token_file: args.consul_acl_initial_management.clone(),
             bootstrap_reset_index: args.consul_acl_reset.unwrap_or(0),
-            per_address_max: args.consul_per_address.or(widest_address.map(default_conns_per_address)).unwrap_or(0),
+            per_address_max: args
+                .consul_max_conns_per_address
+                .or(widest_address.map(default_conns_per_address))
+                .unwrap_or(0),
             ..Config::default()
         };
         if config.acl_mode == AclMode::Off && config.management_token_file.is_some() {

@@ -61,14 +61,14 @@ keys! {
         /// The address to listen on for etcd clients, or off [default: off; 127.0.0.1:2379 and up in `quorate dev`]
         pub etcd: Listen,
         /// The maximum size of all versions of all keys, such as 2G, or 0 for no limit. A write that would exceed it fails and
-        /// raises the NOSPACE alarm. This flag and --etcd-keep apply to the whole cluster: the last node started with either one
-        /// sets both [default: 0]
+        /// raises the NOSPACE alarm. This flag and --etcd-retention apply to the whole cluster: the last node started with either
+        /// one sets both [default: 0]
         pub etcd_quota: Size,
         /// How much history of the keys is kept before the leader compacts it: a time such as 10h, 30m or 5s, a number of
         /// revisions, `all`, or `budget`, which is half a gigabyte [default: all with a quota, else budget]
-        pub etcd_keep: HistoryRetention,
+        pub etcd_retention: HistoryRetention,
         /// The maximum number of etcd connections from one address, or 0 for no limit [default: 1000, no limit on loopback]
-        pub etcd_per_address: u32,
+        pub etcd_max_conns_per_address: u32,
         /// The kind of token that etcd clients receive at login: `simple`, or
         /// `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` [default: simple]
         pub etcd_auth_token: String,
@@ -81,8 +81,12 @@ impl Args {
     fn storage_policy(&self) -> Option<StoragePolicy> {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };
-        let retention = self.etcd_keep.map_or(default_retention, |HistoryRetention(retention)| retention);
-        (self.etcd_quota.is_some() || self.etcd_keep.is_some()).then_some(StoragePolicy { quota, retention, member: 0 })
+        let retention = self.etcd_retention.map_or(default_retention, |HistoryRetention(retention)| retention);
+        (self.etcd_quota.is_some() || self.etcd_retention.is_some()).then_some(StoragePolicy {
+            quota,
+            retention,
+            member: 0,
+        })
     }
 }
 
@@ -120,7 +124,7 @@ impl quorate_door::Server for Server {
         let config = Config {
             client_urls: url,
             has_peer_tls: node.has_tls,
-            per_address_max: args.etcd_per_address.or(address.map(default_conns_per_address)).unwrap_or(0),
+            per_address_max: args.etcd_max_conns_per_address.or(address.map(default_conns_per_address)).unwrap_or(0),
             storage_policy: args.storage_policy(),
             jwt_options: tokens.map_err(|error| config_error("etcd-auth-token", error))?,
             ..Config::default()

@@ -18,10 +18,10 @@ keys! {
         /// Address to listen on for native clients [default: 127.0.0.1:7411]
         pub native: SocketAddr,
         /// Maximum native connections from one address, 0 for no limit [default: 1000, or no limit when listening on loopback]
-        pub native_per_address: u32,
+        pub native_max_conns_per_address: u32,
         /// Maximum exactly-once sessions that one address may open at this node, 0 for no limit. At the limit, a new session
         /// replaces the one that has been unused for longest [default: 10000]
-        pub native_sessions_per_address: u32,
+        pub native_max_sessions_per_address: u32,
     }
 }
 
@@ -49,8 +49,8 @@ impl quorate_door::Server for Server {
 
     fn validate(args: &Args, _: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
         let address = args.native.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7411)));
-        let per_address_max = args.native_per_address.unwrap_or_else(|| default_conns_per_address(address));
-        let sessions_max = args.native_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
+        let per_address_max = args.native_max_conns_per_address.unwrap_or_else(|| default_conns_per_address(address));
+        let sessions_max = args.native_max_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
         Ok((vec![(LISTENER, address)], Config { per_address_max, sessions_max }))
     }
 

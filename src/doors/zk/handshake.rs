@@ -23,7 +23,7 @@ impl Session {
         door.edge_stats().received.add(1);
         if !door.config.allowed_words.iter().any(|allowed| allowed == word.name() || allowed == "*") {
             words::write_not_allowed(word, cx.out());
-            door.log_denial(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-words");
+            door.log_denial(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-four-letter-words");
             return cx.close("a four-letter word that is not allowed");
         }
         if let Some(text) = words::immediate_response(word, door, cx.is_serving) {

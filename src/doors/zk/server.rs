@@ -25,20 +25,20 @@ keys! {
         /// Minimum and maximum ZooKeeper session timeout, in milliseconds [default: 4000,40000]
         #[arg(value_delimiter = ',')]
         pub zk_timeout_ms: Vec<u32>,
-        /// Four-letter words to enable on the ZooKeeper door, or * for all [default: srvr]
+        /// ZooKeeper's four-letter words to enable, or * for all [default: srvr]
         #[arg(value_delimiter = ',')]
-        pub zk_words: Vec<String>,
+        pub zk_four_letter_words: Vec<String>,
         /// USER:HASH of the ZooKeeper superuser (ZooKeeper's `superDigest`)
-        pub zk_super: String,
-        /// JAAS file with the users who may log in to the ZooKeeper door with SASL (DIGEST-MD5). Its section Server has a line
+        pub zk_super_digest: String,
+        /// JAAS file with the users who may log in to ZooKeeper with SASL (DIGEST-MD5). Its section Server has a line
         /// user_NAME="PASSWORD" for each user
         pub zk_sasl: PathBuf,
         /// The SASL user who has all permissions (ZooKeeper's `superUser`)
-        pub zk_sasl_super: String,
+        pub zk_sasl_superuser: String,
         /// Require ZooKeeper clients to authenticate with one of these schemes: sasl, digest, x509 or ip (ZooKeeper's
         /// `enforce.auth.schemes`)
         #[arg(value_delimiter = ',', value_name = "SCHEME")]
-        pub zk_demand: Vec<String>,
+        pub zk_required_auth: Vec<String>,
         /// Let ZooKeeper clients with write access to /zookeeper/config change the members (ZooKeeper's `reconfigEnabled`)
         /// [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
@@ -51,9 +51,9 @@ keys! {
         /// and `localSessionsUpgradingEnabled`) [default: off]
         pub zk_local_sessions: LocalSessionMode,
         /// Maximum size of a ZooKeeper request in bytes (ZooKeeper's `jute.maxbuffer`) [default: 1048575]
-        pub zk_frame: u32,
+        pub zk_max_request_bytes: u32,
         /// Maximum ZooKeeper connections from one address, 0 for no limit [default: 60]
-        pub zk_per_address: u32,
+        pub zk_max_conns_per_address: u32,
         /// Let ZooKeeper clients create znodes with a TTL [default: the cluster's setting, initially yes]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_ttl_nodes: bool,
@@ -73,25 +73,25 @@ impl Args {
                 return Err(config_error("zk-timeout-ms", "expected the minimum and the maximum, such as 4000,40000"));
             }
         };
-        if self.zk_super.as_ref().is_some_and(|digest| !digest.contains(':')) {
-            return Err(config_error("zk-super", "expected USER:HASH, as in ZooKeeper's superDigest"));
+        if self.zk_super_digest.as_ref().is_some_and(|digest| !digest.contains(':')) {
+            return Err(config_error("zk-super-digest", "expected USER:HASH, as in ZooKeeper's superDigest"));
         }
-        let frame_max = self.zk_frame.unwrap_or(defaults.frame_max);
+        let frame_max = self.zk_max_request_bytes.unwrap_or(defaults.frame_max);
         if !(1024..=FRAME_LIMIT).contains(&frame_max) {
             return Err(config_error(
-                "zk-frame",
+                "zk-max-request-bytes",
                 format!("must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch"),
             ));
         }
-        let required_schemes = self.zk_demand.iter().flatten().map(|name| match name.trim() {
+        let required_schemes = self.zk_required_auth.iter().flatten().map(|name| match name.trim() {
             "sasl" if self.zk_sasl.is_none() => {
-                Err(config_error("zk-demand", "sasl needs a file of users; set --zk-sasl"))
+                Err(config_error("zk-required-auth", "sasl needs a file of users; set --zk-sasl"))
             }
             name => [Scheme::Sasl, Scheme::Digest, Scheme::X509, Scheme::Ip]
                 .into_iter()
                 .find(|scheme| scheme.name() == name.as_bytes())
                 .ok_or_else(|| {
-                    config_error("zk-demand", format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"))
+                    config_error("zk-required-auth", format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"))
                 }),
         });
         let required_schemes = required_schemes.collect::<Result<_, _>>()?;
@@ -100,15 +100,15 @@ impl Args {
             ttl_nodes: self.zk_ttl_nodes.unwrap_or(default_settings.ttl_nodes),
             enforce_quota: self.zk_enforce_quota.unwrap_or(default_settings.enforce_quota),
         });
-        let per_address_max = self.zk_per_address.unwrap_or(defaults.per_address_max);
+        let per_address_max = self.zk_max_conns_per_address.unwrap_or(defaults.per_address_max);
         Ok(Config {
             timeout_ms,
             frame_max,
             per_address_max,
-            allowed_words: self.zk_words.clone().unwrap_or(defaults.allowed_words),
-            super_digest: self.zk_super.clone(),
+            allowed_words: self.zk_four_letter_words.clone().unwrap_or(defaults.allowed_words),
+            super_digest: self.zk_super_digest.clone(),
             jaas_file: self.zk_sasl.clone(),
-            sasl_super: self.zk_sasl_super.clone(),
+            sasl_super: self.zk_sasl_superuser.clone(),
             required_schemes,
             reconfig: self.zk_reconfig.unwrap_or(false),
             keeper: self.zk_keeper.unwrap_or(defaults.keeper),

@@ -235,7 +235,13 @@ impl Session {
         let flags = keeper::feature_flags_response(header.opcode, record).filter(|_| has_keeper && door.config.keeper);
         let state = match classify(header.opcode, record, self.ids()) {
             _ if !is_authenticated => {
-                door.log_denial(self, cx.now, op::name(header.opcode), b"", "no id of a scheme listed in zk-demand");
+                door.log_denial(
+                    self,
+                    cx.now,
+                    op::name(header.opcode),
+                    b"",
+                    "no id of a scheme listed in zk-required-auth",
+                );
                 ready(code::AUTH_REQUIRED, true)
             }
             Ok(_) if flags.is_some() => {

@@ -244,7 +244,7 @@ mod tests {
             ("GET /snapshot", "Download"),
             ("GET /log", "Log"),
             ("GET /move", "Move"),
-            ("POST /move/start?again", "MoveCommand(Start { restart: true })"),
+            ("POST /move/start?reload", "MoveCommand(Start { restart: true })"),
             ("POST /move/compare", "400"),
             ("DELETE /snapshot", "405"),
             ("POST /status", "405"),

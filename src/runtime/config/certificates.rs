@@ -32,7 +32,7 @@ impl Args {
             (Some(cert), Some(key), Some(ca)) => {
                 let (ca, crl) = (Some(ca), self.tls_crl.clone());
                 let paths = tls::TlsOptions { cert, key, ca, crl, ..tls::TlsOptions::default() };
-                Ok(Some((paths, self.tls_clients.unwrap_or_default())))
+                Ok(Some((paths, self.tls_client_auth.unwrap_or_default())))
             }
             (None, None, None) if self.tls_crl.is_some() => {
                 Err(config_error("tls-crl", "needs --tls-cert, --tls-key and --tls-ca"))

@@ -17,8 +17,8 @@ fn every_key_is_a_flag_and_flags_win() {
         "node = 2\ndata = 'd'\ncluster = '0123456789abcdef0123456789abcdef'\n\
          members = ['1=127.0.0.1:7400', '2=127.0.0.1:7401']\npeer = '127.0.0.1:9'\nnative = '127.0.0.1:1'\n\
          admin = '127.0.0.1:2'\nzk-tls = '127.0.0.1:3'\nplaintext = false\ntls-cert = 'c'\n\
-         tls-key = 'k'\ntls-ca = 'a'\ntls-clients = 'optional'\ncores = 1\npin = 'no'\nruntime = 'ring'\n\
-         connections = 7\nheartbeat-ms = 50\npatience-ms = 500\nlog = 'warn'",
+         tls-key = 'k'\ntls-ca = 'a'\ntls-client-auth = 'optional'\ncores = 1\npin = 'no'\nruntime = 'io_uring'\n\
+         max-connections = 7\nheartbeat-ms = 50\nelection-timeout-ms = 500\nlog = 'warn'",
     );
     let config = file.clone().unwrap().check(8).unwrap();
     assert_eq!(config.listen[1], (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()), "on unless switched off");
@@ -55,12 +55,15 @@ fn outside_loopback_permissions_must_be_granted_explicitly() {
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
     assert_eq!(permissions(""), Permissions::ByToken { requires_cert: false });
     assert_eq!(permissions(tls), Permissions::ByToken { requires_cert: true });
-    assert_eq!(permissions(&format!("{tls}tls-clients = 'optional'")), Permissions::ByToken { requires_cert: false });
-    assert_eq!(permissions("may-see = []"), no_permissions, "one is set");
+    assert_eq!(
+        permissions(&format!("{tls}tls-client-auth = 'optional'")),
+        Permissions::ByToken { requires_cert: false }
+    );
+    assert_eq!(permissions("admin-viewers = []"), no_permissions, "one is set");
     assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
     assert_eq!(permissions(&format!("{tls}admin = '[::]:1'")), no_permissions);
-    let flags = parse_flags(&["--may-see", "CN=ann,O=acme", "--may-see", "anybody"]);
-    assert_eq!(flags.may_see.unwrap(), ["CN=ann,O=acme", "anybody"], "a subject has commas");
+    let flags = parse_flags(&["--admin-viewers", "CN=ann,O=acme", "--admin-viewers", "anybody"]);
+    assert_eq!(flags.admin_viewers.unwrap(), ["CN=ann,O=acme", "anybody"], "a subject has commas");
 }
 
 #[test]
@@ -70,7 +73,9 @@ fn the_dashboard_is_writable_only_if_permissions_are_configured() {
         config.permissions.allows_dashboard_writes(config.admin_write)
     };
     assert!(!can_write("") && can_write("admin-write = true"));
-    assert!(can_write("may-operate = ['anybody']") && !can_write("may-operate = ['anybody']\nadmin-write = false"));
+    assert!(
+        can_write("admin-operators = ['anybody']") && !can_write("admin-operators = ['anybody']\nadmin-write = false")
+    );
     assert!(can_write("tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'"));
 }
 
@@ -87,16 +92,16 @@ fn invalid_settings_are_rejected_with_a_remedy() {
         ("native = '0.0.0.0:7411'", "plaintext", "--plaintext"),
         ("peer = '0.0.0.0:7400'\nplaintext = true", "peer-secret", "openssl rand"),
         ("tls-cert = 'c'\ntls-ca = 'a'", "tls-key", "missing"),
-        ("may-see = ['ann']", "may-see", "such as CN="),
-        ("may-operate = ['anybody', 'CN=ann']", "may-operate", "without TLS"),
+        ("admin-viewers = ['ann']", "admin-viewers", "such as CN="),
+        ("admin-operators = ['anybody', 'CN=ann']", "admin-operators", "without TLS"),
         ("zk-tls = '127.0.0.1:1'", "zk-tls", "--tls-cert"),
         ("consul-tls = '127.0.0.1:1'", "consul-tls", "--tls-cert"),
         ("zk = 'on'", "file", "nor off"),
         ("cores = 0", "cores", "leave it out"),
         ("disk = '20 apples'", "file", "such as 500M"),
         ("disk = '99999999999G'", "file", "such as 500M"),
-        ("connections = 0", "connections", "from 1"),
-        ("patience-ms = 100", "patience-ms", "three heartbeats"),
+        ("max-connections = 0", "max-connections", "from 1"),
+        ("election-timeout-ms = 100", "election-timeout-ms", "three heartbeats"),
         ("hold-feature-level = 1", "hold-feature-level", "at least 2"),
         ("log = 'loud'", "log", "one of error"),
     ] {
@@ -110,13 +115,13 @@ fn invalid_settings_are_rejected_with_a_remedy() {
     assert_eq!(check(format!("{public_ports}plaintext = true")), Ok(()));
     assert_eq!(check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")), Ok(()));
     assert_eq!(check(format!("{public_ports}{tls}")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{tls}tls-clients = 'optional'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{tls}tls-client-auth = 'optional'")).unwrap_err().key, "plaintext");
     assert_eq!(check(format!("{public_ports}{tls}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
     assert_eq!(check(format!("{public_ports}{tls}zk = 'off'")), Ok(()));
     assert_eq!(check(format!("{public_ports}{tls}zk-tls = '0.0.0.0:2281'")), Ok(()));
     assert_eq!(check(format!("{public_ports}{tls}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
     assert_eq!(check(format!("{public_ports}{tls}consul-tls = '0.0.0.0:8501'")), Ok(()));
-    assert_eq!(check(format!("{tls}tls-clients = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
+    assert_eq!(check(format!("{tls}tls-client-auth = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
 }
 
 #[test]
@@ -126,8 +131,8 @@ fn key_limits_follow_the_configuration() {
     assert_eq!(policy(""), None, "the cluster has the word");
     assert_eq!(policy("etcd-quota = '2G'"), expected(2 << 30, Retention::All));
     assert_eq!(policy("etcd-quota = '0'"), expected(0, Retention::Budget));
-    assert_eq!(policy("etcd-keep = '1000'"), expected(0, Retention::Revisions(1000)));
-    assert_eq!(policy("etcd-quota = '1'\netcd-keep = '30m'"), expected(1, Retention::Period(1_800_000_000_000)));
+    assert_eq!(policy("etcd-retention = '1000'"), expected(0, Retention::Revisions(1000)));
+    assert_eq!(policy("etcd-quota = '1'\netcd-retention = '30m'"), expected(1, Retention::Period(1_800_000_000_000)));
     for invalid in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
         assert!(invalid.parse::<HistoryRetention>().is_err(), "{invalid}");
     }

@@ -30,7 +30,8 @@ const TOKEN_AUTH_NODE: u8 = 1;
 /// The time limit for the start of the cluster, and for a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-const PERMISSIONS_TOML: &str = "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
+const PERMISSIONS_TOML: &str =
+    "admin-viewers = ['anybody']\nadmin-operators = ['CN=operator']\nadmin-readers = ['CN=operator']\n";
 
 /// The time limit for sending the output of a closed connection.
 const LINGER: Duration = Duration::from_secs(2);
@@ -120,7 +121,7 @@ impl ProcessCluster {
         let mut text = format!(
             "node = {node}\ncluster = '{:032x}'\nmembers = {members:?}\ndata = 'node-{node}'\ndisk = '1G'\ncores = 1\n\
              pin = 'no'\npeer-secret = 'peer.secret'\ntls-ca = 'ca.pem'\ntls-cert = 'node-{node}.pem'\n\
-             tls-key = 'node-{node}.key'\ntls-clients = 'optional'\n",
+             tls-key = 'node-{node}.key'\ntls-client-auth = 'optional'\n",
             std::process::id()
         );
         text.extend(Port::ALL.map(|port| format!("{} = '{}'\n", port.config_key(), self.address(node, port))));

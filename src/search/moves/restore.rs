@@ -41,7 +41,7 @@ impl World<'_> {
             Outage::NewLeader => vec![Fault::Disconnect, kill(leader)],
             Outage::Restart => (1..=INITIAL_NODES).map(kill).collect(),
             Outage::WithinSwitch => {
-                let command = MoveCommand::Switch { leave_clients: true, is_port_closed: false, pause_max: TIMEOUT };
+                let command = MoveCommand::Switch { ignore_clients: true, is_port_closed: false, pause_max: TIMEOUT };
                 self.wait_for("the fence", Some(command), |world| world.move_state().phase == Phase::Fencing)?;
                 self.movers.frozen_node = Some(leader);
                 Vec::new()

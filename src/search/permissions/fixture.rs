@@ -78,8 +78,9 @@ impl Role {
 
 pub fn settings() -> Settings {
     let doors = format!(
-        "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\nconsul-per-address = 0\n\
-         zk-super = 'super:{SUPER_DIGEST}'\nzk-sasl = 'jaas.conf'\nzk-words = ['*']\nzk-reconfig = true\nzk-per-address = 0\n\
+        "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\nconsul-max-conns-per-address = 0\n\
+         zk-super-digest = 'super:{SUPER_DIGEST}'\nzk-sasl = 'jaas.conf'\nzk-four-letter-words = ['*']\nzk-reconfig = true\n\
+         zk-max-conns-per-address = 0\n\
          zk-timeout-ms = [4000, 10000]\n"
     );
     let jaas = format!(

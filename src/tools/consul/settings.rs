@@ -336,10 +336,10 @@ impl Settings {
         consul.consul_datacenters = Some(self.datacenters).filter(|items| !items.is_empty());
         consul.consul_script_checks = Some(self.allows_scripts);
         let defaults = https.map(default_conns_per_address).filter(|limit| *limit > 0);
-        consul.consul_per_address = u32::try_from(self.conns_per_address).ok().or(defaults);
+        consul.consul_max_conns_per_address = u32::try_from(self.conns_per_address).ok().or(defaults);
         if has_own_tls {
             consul.consul_tls = https;
-            args.tls_clients =
+            args.tls_client_auth =
                 Some(if self.tls.verifies_clients() { ClientAuth::Required } else { ClientAuth::Optional });
         }
         let consul = &mut args.doors.consul;

@@ -172,7 +172,7 @@ impl Cluster {
             }
             // In a development cluster, allow all four-letter words. Disable the per-address limit, because all clients have the
             // same address.
-            text += "zk-words = [\"*\"]\nzk-per-address = 0\n";
+            text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
             let _ = std::fs::remove_dir_all(&data_dir);
             let args = config::Args::from_toml(&text).map_err(|e| e.to_string())?;
             let args = config::Args { disk: Some(config::Size(node.disk)), ..args };
@@ -236,7 +236,7 @@ impl Node {
         let mut command = Command::new(program);
         command.arg0("quorate").arg("serve").arg("--config").arg(&spec.config);
         if let Some(connections) = spec.connections {
-            command.arg("--connections").arg(connections.to_string());
+            command.arg("--max-connections").arg(connections.to_string());
         }
         if let Some(cores) = spec.core_count {
             command.arg("--cores").arg(cores.to_string());

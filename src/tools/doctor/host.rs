@@ -22,7 +22,7 @@ pub fn check_clock(report: &mut Report) {
 
 pub fn check_io_uring(config: &Config, report: &mut Report) {
     match runtime::probe_ring() {
-        _ if config.runtime == Some(Runtime::Poll) => report.good("io_uring", "it is disabled (--runtime poll)"),
+        _ if config.runtime == Some(Runtime::Epoll) => report.good("io_uring", "it is disabled (--runtime epoll)"),
         Err(error) => {
             let severity = if config.runtime.is_none() { "warning" } else { "bad" };
             report.error("io_uring", severity, &error);
@@ -48,7 +48,7 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
         Some(limit) if limit < files_needed => report.warn(
             "open files",
             format!("{process} may have {limit} open, but needs {files_needed} for its connection limit"),
-            format!("Raise the limit by `ulimit -Hn {files_needed}` (LimitNOFILE= in a systemd unit), or lower --connections."),
+            format!("Raise the limit by `ulimit -Hn {files_needed}` (LimitNOFILE= in a systemd unit), or lower --max-connections."),
         ),
         Some(limit) => report.good("open files", format!("{process} may have {limit} open, {files_needed} are enough")),
         None => report.note("open files", "the limit cannot be read", "Run this as the node's user."),
@@ -56,7 +56,7 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
     let locked_bytes = runtime::locked_bytes(config.loops.len()) as u64;
     let kib = locked_bytes.div_ceil(1024);
     match hard_limit(&text, "Max locked memory") {
-        _ if config.runtime == Some(Runtime::Poll) => {}
+        _ if config.runtime == Some(Runtime::Epoll) => {}
         Some(limit) if limit < locked_bytes => report.bad(
             "locked memory",
             format!("{process} may lock {} KiB, and io_uring needs {kib}", limit / 1024),

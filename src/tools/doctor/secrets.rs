@@ -60,7 +60,7 @@ mod tests {
     fn secrets_are_redacted_and_other_text_is_kept() {
         let redactor = Redactor::new(&Args::default().check(1).unwrap(), "");
         for text in [
-            "zk-super = \"super:hunter2\"",
+            "zk-super-digest = \"super:hunter2\"",
             "login password=hunter2 of ann",
             r#"{"token": "hunter2", "node": 1}"#,
             r#"said "{\"password\":\"hunter2\"}""#,

@@ -69,7 +69,7 @@ pub const FLAGS: &[Flag] = &[
     unsupported("wal-dir", "", "the log and snapshots are both stored in --data-dir"),
     ignored("snapshot-count"),
     setting("heartbeat-interval", |s, v| s.set_number(v, |s| &mut s.args.heartbeat_ms)),
-    setting("election-timeout", |s, v| s.set_number(v, |s| &mut s.args.patience_ms)),
+    setting("election-timeout", |s, v| s.set_number(v, |s| &mut s.args.election_timeout_ms)),
     ignored_switch("initial-election-tick-advance"),
     setting("listen-peer-urls", |s, v| urls::parse_list(v, &mut s.listen_peers)),
     setting("listen-client-urls", |s, v| urls::parse_list(v, &mut s.listen_clients)),

@@ -329,7 +329,7 @@ impl Settings {
         }
 
         let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
-        let mut defaults = config::Args { kv_compacts: Some(false), ..config::Args::default() };
+        let mut defaults = config::Args { kv_auto_compact: Some(false), ..config::Args::default() };
         defaults.doors.zk.zk = Some(Listen::Off);
         let mut config = self.args.or(extra_args).or(defaults).check(cores).map_err(|error| error.to_string())?;
         config.node = NodeId(own_index as u8 + 1);

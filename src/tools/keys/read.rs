@@ -13,7 +13,7 @@ use super::{CommandResult, EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, p
 pub struct Get {
     key: String,
     /// Print the value at this revision.
-    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     at: u64,
 }
 
@@ -41,7 +41,7 @@ pub struct Ls {
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "KEYS")]
     limit: u32,
     /// List the keys at this revision.
-    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     at: u64,
 }
 
@@ -80,7 +80,7 @@ pub struct Watch {
     #[arg(long)]
     prefix: bool,
     /// Start at this revision, which may be in the past.
-    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     from: u64,
     /// Exit after this many changes.
     #[arg(long, value_name = "CHANGES", default_value_t = 0, hide_default_value = true)]

@@ -25,7 +25,7 @@ pub struct BackupArgs {
     to_command: Option<String>,
     /// Make a backup at this interval, such as 1h or 30m, until stopped. A failed backup is retried soon, from another member if
     /// necessary [default: make one backup, and exit]
-    #[arg(long, value_name = "SPAN", conflicts_with = "file", value_parser = parse_duration)]
+    #[arg(long = "interval", value_name = "SPAN", conflicts_with = "file", value_parser = parse_duration)]
     every: Option<Nanos>,
     /// Number of this cluster's backups to keep in the folder. The oldest is removed once the new one has been verified [default:
     /// all]

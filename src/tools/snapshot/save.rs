@@ -62,8 +62,7 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
         result
             .or_else(|error| nodes.send_to_leader("POST", "/snapshot").map(|(_, response)| response).map_err(|_| error))
     };
-    let target_index =
-        request_snapshot()?["index"].as_u64().ok_or("the leader runs an older release; pass --existing")?;
+    let target_index = request_snapshot()?["index"].as_u64().ok_or("the leader runs an older release; pass --stale")?;
     let (start, mut previous_index) = (Instant::now(), None);
     loop {
         let status = nodes.fetch_statuses()?;

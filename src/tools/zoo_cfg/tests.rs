@@ -34,7 +34,10 @@ fn an_ensembles_configuration_is_read() {
     let zk = &args.doors.zk;
     assert_eq!((zk.zk, zk.zk_reconfig), (Some("127.0.0.1:2181".parse().unwrap()), Some(true)));
     assert_eq!(zk.zk_timeout_ms, Some(vec![4000, 40_000]));
-    assert_eq!((zk.zk_per_address, &zk.zk_words), (Some(0), &Some(vec!["srvr".into(), "mntr".into()])));
+    assert_eq!(
+        (zk.zk_max_conns_per_address, &zk.zk_four_letter_words),
+        (Some(0), &Some(vec!["srvr".into(), "mntr".into()]))
+    );
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     let ensemble = ensemble.unwrap();
     assert_eq!(ensemble.members, [(NodeId(1), "zk1:2888".into()), (NodeId(2), "zk2:2888".into())]);
@@ -111,7 +114,7 @@ fn the_secure_port_serves_the_door_with_tls() {
     assert_eq!(args.doors.zk.zk_tls, Some("127.0.0.1:2281".parse().unwrap()));
     let [cert, key, ca] = [&args.tls_cert, &args.tls_key, &args.tls_ca].map(|file| file.clone().unwrap());
     assert_eq!([cert, key, ca], ["/k.pem", "/k.pem", "/ca.pem"].map(PathBuf::from));
-    assert_eq!((args.tls_clients, warnings), (Some(ClientAuth::Optional), vec![]));
+    assert_eq!((args.tls_client_auth, warnings), (Some(ClientAuth::Optional), vec![]));
     // Without a usable key store, startup must fail. The server must neither serve the secure port without TLS nor silently omit
     // it.
     let ZooConfig { args, warnings, .. } =

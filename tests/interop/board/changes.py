@@ -164,7 +164,7 @@ def reader(browser, cluster, id):
     """A read-only user sees no buttons, and direct requests are refused."""
     file = cluster.data / f"node-{id}.toml"
     config = file.read_text()
-    file.write_text(config + 'may-see = ["anybody"]\n')
+    file.write_text(config + 'admin-viewers = ["anybody"]\n')
     cluster.kill(id)
     cluster.restart(id)
     admin = next(node["admin"] for node in cluster.nodes() if node["id"] == id)

@@ -99,7 +99,7 @@ def trip(browser, program):
         browser.press("Switch…")
         assert not button(browser, "Switch to quorate", "dialog").is_enabled(), "the override must be ticked first"
         browser.look("switch-move")
-        browser.driver.find_element(By.NAME, "leave-clients").click()
+        browser.driver.find_element(By.NAME, "ignore-clients").click()
         assert report(new)["phase"] == "following"
         browser.press("Switch to quorate", "dialog")
         browser.sees("quorate leads. There were no writes for")
@@ -108,7 +108,7 @@ def trip(browser, program):
         browser.look("leading-move")
         step(browser, "Back…", "Go back to etcd", "etcd leads. There were no writes for")
         assert report(new)["phase"] == "following"
-        subprocess.run([program, "move", "switch", "--yes", "--leave-clients", "--admin", new["admin"]], check=True)
+        subprocess.run([program, "move", "switch", "--yes", "--ignore-clients", "--admin", new["admin"]], check=True)
         browser.sees("quorate leads, and etcd follows.")
         seal = json.loads(ask(new["admin"], "GET", "/move/data")[1])["seal"]
         assert seal not in browser.text()

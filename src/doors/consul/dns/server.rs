@@ -34,7 +34,7 @@ keys! {
         pub consul_dns_recursors: Vec<String>,
         /// Maximum UDP responses per second to one network (a /24, or a /56 for IPv6); further queries must use TCP. 0 for
         /// unlimited [default: 0]
-        pub consul_dns_rate: u32,
+        pub consul_dns_rate_limit: u32,
     }
 }
 
@@ -74,7 +74,7 @@ impl quorate_door::Server for Server {
             service_ttls: args.consul_dns_service_ttl.iter().flatten().map(ttl).collect::<Result<_, _>>()?,
             enable_truncate: args.consul_dns_truncate.unwrap_or(false),
             recursors: args.consul_dns_recursors.iter().flatten().map(recursor).collect::<Result<_, _>>()?,
-            rate_limit: args.consul_dns_rate.unwrap_or(0),
+            rate_limit: args.consul_dns_rate_limit.unwrap_or(0),
             caller: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
                 AclMode::Off => None,
                 acl_mode => Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow }),

@@ -16,7 +16,7 @@ export function operate(cluster) {
       : may.needs_token ? el("p", { class: "note" }, "Changes need the admin token. Open the link that ", el("code", {}, "quorate dev"),
         " has printed, or ", el("code", {}, "/#token=TOKEN"), " with the content of the file admin-token in the node’s data directory.")
       : el("p", { class: "note" }, "This dashboard is read-only. To make changes, start the node with ",
-        el("code", { class: "flag" }, "--admin-write"), ". If it has rights configured, you also need ", el("code", { class: "flag" }, "--may-operate"), "."),
+        el("code", { class: "flag" }, "--admin-write"), ". If permissions are configured, you must also be listed in ", el("code", { class: "flag" }, "--admin-operators"), "."),
     plan?.length ? underWay(plan, may) : null,
     el("h2", {}, "Members"), people(cluster, quorum),
     may.operate ? joining(cluster, quorum) : null,

@@ -5,7 +5,7 @@ import { ask, el, number } from "/board/page.js";
 
 /// The flags that override a blocker, and what the user confirms with each. A blocker's text names its flag.
 const OVERRIDES = [
-  ["leave-clients", "Switch although clients may be left on etcd. etcd will refuse their reads and writes."],
+  ["ignore-clients", "Switch although clients may be left on etcd. etcd will refuse their reads and writes."],
   ["port-closed", "I have closed etcd’s client port to everything but this cluster."],
 ];
 /// Milliseconds between two looks at a running step.
@@ -100,7 +100,7 @@ function start(isAgain) {
     isAgain && "This cluster discards its copy. Its clients can neither read nor write until the new copy is complete.",
     "This cluster downloads a snapshot of etcd, and then follows its changes. etcd serves its clients as before.",
   ], isAgain ? "Load again" : "Start the move", async () => {
-    await carryOut(isAgain ? "start?again" : "start");
+    await carryOut(isAgain ? "start?reload" : "start");
     return "The load has begun.";
   });
 }

@@ -24,7 +24,7 @@ fn the_default_is_one_node_on_loopback() {
     assert_eq!(config.members, [(NodeId(1), "localhost:2380".to_owned())]);
     let listen = [(etcd::CLIENT_PLAIN_LISTENER, 2379), (Listener::PEERS, 2380)];
     assert_eq!(config.listen, listen.map(|(door, port)| (door, SocketAddr::from(([127, 0, 0, 1], port)))));
-    assert!(config.admin.is_none() && config.host_tls.is_none() && !config.kv_compacts);
+    assert!(config.admin.is_none() && config.host_tls.is_none() && !config.kv_auto_compact);
     assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("http://localhost:2379"));
     assert!(plan.warnings.is_empty() && plan.peer_urls.is_empty() && !plan.is_joining);
 }
@@ -78,7 +78,7 @@ fn each_url_determines_whether_its_port_uses_tls() {
 #[test]
 fn quorate_settings_come_from_a_separate_file() {
     let extra_args =
-        config::Args::from_toml("admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\npatience-ms = 700").unwrap();
+        config::Args::from_toml("admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\nelection-timeout-ms = 700").unwrap();
     let config = build_plan_with(&["--election-timeout=2000"], extra_args).unwrap().config;
     assert_eq!(config.admin.unwrap().port(), 9);
     assert_eq!(config.listen[0], (native::LISTENER, "127.0.0.1:8".parse().unwrap()));
