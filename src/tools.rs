@@ -1,10 +1,10 @@
-//! The subcommands of the binary, one module each. An error message is a single line that states what failed, where, and how to
-//! fix it.
+//! The subcommands of the binary, one module each.
 
 mod consul;
 mod dev;
 mod discovery;
 mod doctor;
+mod error;
 mod etcd;
 mod etcd_client;
 mod export;
@@ -31,6 +31,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::Result;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
@@ -127,15 +128,13 @@ fn restore_sigpipe(command: &Command) {
     }
 }
 
-/// Runs a command. Returns the exit status, and for a failure also the message.
-pub fn run(cli: Cli) -> Result<ExitCode, (ExitCode, String)> {
+/// Runs a command, and returns its exit status.
+pub fn run(cli: Cli) -> Result<ExitCode> {
     restore_sigpipe(&cli.command);
     let result = match cli.command {
-        Command::Keys(command) => {
-            return keys::run(command).map_err(|keys::Failure(status, message)| (status, message));
-        }
-        Command::Status(args) => return status::run(args).map_err(failure),
-        Command::Doctor(args) => return doctor::run(*args).map_err(failure),
+        Command::Keys(command) => return keys::run(command),
+        Command::Status(args) => return status::run(args),
+        Command::Doctor(args) => return doctor::run(*args),
         Command::Serve(args) => serve::run(args),
         Command::Etcd { flags } => etcd::run(&flags),
         Command::Consul { flags } => consul::run(&flags),
@@ -153,11 +152,14 @@ pub fn run(cli: Cli) -> Result<ExitCode, (ExitCode, String)> {
         Command::Completions(args) => args.run(),
         Command::Man(args) => args.run(),
     };
-    result.map(|()| ExitCode::SUCCESS).map_err(failure)
+    result.map(|()| ExitCode::SUCCESS)
 }
 
-fn failure(message: String) -> (ExitCode, String) {
-    (ExitCode::FAILURE, message)
+/// Prints the error of a failed command, and returns the exit status for it.
+pub fn report_failure(error: anyhow::Error) -> ExitCode {
+    let status = if keys::is_outcome_unknown(&error) { keys::EXIT_UNKNOWN.into() } else { ExitCode::FAILURE };
+    eprintln!("quorate: {}", error::message(error));
+    status
 }
 
 #[cfg(test)]

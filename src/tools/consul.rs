@@ -17,16 +17,17 @@ mod register;
 mod settings;
 mod tls;
 
+use anyhow::{Context, Result, anyhow, bail};
 use keys::KEYS;
 use quorate_doors::consul::VERSION;
 use quorate_runtime as runtime;
-use raw_settings::EarlyExit;
+use raw_settings::HelpRequested;
 use settings::{Settings, StartupPlan};
 use std::os::unix::fs::DirBuilderExt;
 
-use crate::tools::serve;
+use crate::tools::{error, serve};
 
-pub fn run(args: &[String]) -> Result<(), String> {
+pub fn run(args: &[String]) -> Result<()> {
     let flags = match args.split_first() {
         Some((command, flags)) if command == "agent" => flags,
         Some((command, _)) if matches!(&**command, "version" | "--version" | "-version" | "-v") => {
@@ -34,24 +35,22 @@ pub fn run(args: &[String]) -> Result<(), String> {
             return Ok(());
         }
         _ => {
-            return Err(
+            bail!(
                 "the only supported Consul command is `agent`; for the others use Consul's own program, which works \
                 with this server"
-                    .into(),
             );
         }
     };
     let (settings, warnings) = match read_settings(flags) {
         Ok(parsed) => parsed,
-        Err(EarlyExit::Help) => {
+        Err(error) if error.is::<HelpRequested>() => {
             print!("{}", help());
             return Ok(());
         }
-        Err(EarlyExit::Invalid(error)) => return Err(error),
+        Err(error) => return Err(error),
     };
     let flags = flags.to_vec();
-    let reload_settings =
-        move || read_settings(&flags).map_err(|exit| if let EarlyExit::Invalid(error) = exit { error } else { help() });
+    let reload_settings = move || read_settings(&flags);
     if !settings.is_server && !settings.is_dev {
         let plan = client::AgentConfig::from_settings(settings, warnings)?;
         serve::init_logging(plan.log_level);
@@ -73,34 +72,34 @@ pub fn run(args: &[String]) -> Result<(), String> {
     if plan.is_ephemeral {
         // Fail if the directory already exists, because another user may have prepared it.
         let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
-        created.map_err(|error| format!("cannot create {}: {error}", plan.config.data_dir.display()))?;
+        created.with_context(|| format!("cannot create {}", plan.config.data_dir.display()))?;
     }
     prepare_data_dir(&mut plan)?;
     let secrets = plan.config.doors.consul.secrets.clone();
     let (registrar, token) = (register::start(plan.endpoint, secrets.admin, plan.definitions), secrets.default);
-    let reload = move || {
+    let reload = move || -> Result<()> {
         let (settings, warnings) = reload_settings()?;
         let plan = self::build_plan(settings, warnings)?;
         token.set(&plan.config.doors.consul.secrets.default.get());
-        registrar.send(plan.definitions).map_err(|_| "there is no HTTP port to register services".to_owned())
+        registrar.send(plan.definitions).map_err(|_| anyhow!("there is no HTTP port to register services"))
     };
     let data_dir = plan.config.data_dir.clone();
-    let result = runtime::serve_with(plan.config, None, Some(runtime::Reloader::new(Vec::new(), reload)))
-        .map_err(|error| error.to_string());
+    let reloader = runtime::Reloader::new(Vec::new(), move || reload().map_err(error::message));
+    let result = runtime::serve_with(plan.config, None, Some(reloader));
     if plan.is_ephemeral {
         let _ = std::fs::remove_dir_all(data_dir);
     }
-    result
+    Ok(result?)
 }
 
 /// Returns the settings, and a warning for each setting that has no effect.
-fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>), EarlyExit> {
+fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
     let mut settings = Settings::default();
-    let warnings = raw_settings::read(flags)?.apply(&mut settings).map_err(EarlyExit::Invalid)?;
+    let warnings = raw_settings::read(flags)?.apply(&mut settings)?;
     Ok((settings, warnings))
 }
 
-fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan, String> {
+fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
     let extra_args =
         settings.extra_config.as_deref().map(|file| serve::read_args_file(file, "-quorate-config")).transpose()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -110,19 +109,19 @@ fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPl
 }
 
 /// Makes sure that the data directory belongs to this server. Formats an empty one.
-fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
+fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     let data_dir = plan.config.data_dir.clone();
     if serve::load_owner(&mut plan.config)? {
         return Ok(());
     }
     if data_dir.join("raft").is_dir() || data_dir.join("serf").is_dir() {
         let path = data_dir.display();
-        return Err(format!(
+        bail!(
             "{path} holds data that Consul wrote, so the server will not start there. While Consul still runs, run `consul \
              snapshot save FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
-        ));
+        );
     }
-    let (cluster, _) = runtime::format(&plan.config, false).map_err(|error| error.to_string())?;
+    let (cluster, _) = runtime::format(&plan.config, false)?;
     tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data_dir.display());
     Ok(())
 }

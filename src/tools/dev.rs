@@ -11,6 +11,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail};
 use control::ControlSocket;
 use nodes::{Cluster, Node};
 
@@ -67,9 +68,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often this process checks its children, requests and signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     if let Some(Action::Restart { id, program }) = args.action {
-        let program = program.map(|path| path.canonicalize().map_err(|e| format!("{}: {e}", path.display())));
+        let program = program.map(|path| path.canonicalize().with_context(|| path.display().to_string()));
         let program = program.transpose()?.unwrap_or_default();
         let request = format!("restart {id} {}", program.display());
         return control::send_request(&args.data, request.trim()).map(|response| println!("{response}"));
@@ -118,21 +119,21 @@ pub fn run(args: Args) -> Result<(), String> {
     Ok(())
 }
 
-fn await_ready(nodes: &mut [Node]) -> Result<(), String> {
+fn await_ready(nodes: &mut [Node]) -> Result<()> {
     let start = Instant::now();
     let mut ready = vec![false; nodes.len()];
     while ready.contains(&false) {
         if wait_for_signal(POLL_INTERVAL) {
-            return Err("stopped before every node was ready".into());
+            bail!("stopped before every node was ready");
         }
         if start.elapsed() > READY_TIMEOUT {
             let unready: Vec<_> = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready).collect();
             let unready: Vec<_> = unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
-            return Err(format!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", ")));
+            bail!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", "));
         }
         for (node, ready) in nodes.iter_mut().zip(&mut ready) {
             if let Some(exit_status) = node.poll_exit() {
-                return Err(format!("node {} did not start ({exit_status}): {}", node.spec.id, node.last_log_line()));
+                bail!("node {} did not start ({exit_status}): {}", node.spec.id, node.last_log_line());
             }
             let response = http::request(
                 &http::AdminEndpoint::plain(node.spec.admin_address()),
@@ -147,17 +148,17 @@ fn await_ready(nodes: &mut [Node]) -> Result<(), String> {
 }
 
 /// Handles a request from `quorate dev restart` and returns the response.
-fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String, String> {
+fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
     let arguments = request.strip_prefix("restart ").unwrap_or_default();
     let (id, program) = arguments.split_once(' ').unwrap_or((arguments, nodes::SELF_EXE));
     let id = id.parse::<u8>().ok();
     let node = nodes.iter_mut().find(|node| Some(node.spec.id) == id);
-    let node = node.ok_or_else(|| format!("no such node: {request}"))?;
+    let node = node.with_context(|| format!("no such node: {request}"))?;
     // Waits for a process that was just killed: it takes a moment to free its memory.
     let start = Instant::now();
     while node.poll_exit().is_none() && node.is_alive() {
         if start.elapsed() > EXIT_TIMEOUT {
-            return Err(format!("node {} runs as process {}; end it first", node.spec.id, node.pid()));
+            bail!("node {} runs as process {}; end it first", node.spec.id, node.pid());
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -184,7 +185,7 @@ fn stop(nodes: &mut [Node]) {
 }
 
 /// Replaces `cluster.json` atomically, so that readers never see a partial file.
-fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<(), String> {
+fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<()> {
     let (temp_path, path) = (dir.join("cluster.json.new"), dir.join("cluster.json"));
     let list: Vec<_> = nodes.iter().map(Node::to_json).collect();
     let text = format!("{:#}\n", serde_json::json!({ "nodes": list }));
@@ -202,21 +203,21 @@ fn format_table(nodes: &[Node]) -> String {
 }
 
 /// Locks the directory, so that only one `quorate dev` runs in it.
-fn lock(dir: &Path) -> Result<File, String> {
+fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("dev.lock");
     let file =
         OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(|e| path_error(&path, e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
-            Err(format!("another `quorate dev` runs in {}; stop it or pass another --data", dir.display()))
+            bail!("another `quorate dev` runs in {}; stop it or pass another --data", dir.display())
         }
         Err(TryLockError::Error(e)) => Err(path_error(&path, e)),
     }
 }
 
-fn path_error(path: &Path, error: impl std::fmt::Display) -> String {
-    format!("{}: {error}; check --data", path.display())
+fn path_error(path: &Path, error: impl std::fmt::Display) -> anyhow::Error {
+    anyhow!("{}: {error}; check --data", path.display())
 }
 
 const SIGNALS: [libc::c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];

@@ -5,6 +5,7 @@ use std::net::ToSocketAddrs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use quorate_base::{ClusterId, Membership, NodeId, host_of};
 use quorate_pipeline::peer::{MemberList, PeerQuery, Secrets};
 use quorate_runtime::config::Config;
@@ -20,14 +21,14 @@ pub fn query_members<'p>(
     config: &Config,
     tls: Option<&Arc<ClientConfig>>,
     addresses: impl Iterator<Item = &'p str>,
-) -> Result<Vec<MembersResult>, String> {
-    let secrets = runtime::load_secrets(config).map_err(|error| error.to_string())?;
+) -> Result<Vec<MembersResult>> {
+    let secrets = runtime::load_secrets(config)?;
     let spawn_query = |address: &str| {
         let (address, tls, secrets) = (address.to_owned(), tls.cloned(), secrets.clone());
         std::thread::spawn(move || query_member(&address, tls.as_ref(), secrets.as_ref()))
     };
     let threads: Vec<_> = addresses.map(spawn_query).collect();
-    threads.into_iter().map(|thread| thread.join().map_err(|_| "a request thread panicked".to_owned())).collect()
+    threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a request thread panicked"))).collect()
 }
 
 fn query_member(address: &str, tls: Option<&Arc<ClientConfig>>, secrets: Option<&Secrets>) -> MembersResult {
@@ -39,12 +40,10 @@ fn query_member(address: &str, tls: Option<&Arc<ClientConfig>>, secrets: Option<
 }
 
 /// Fetches the cluster id from the other members.
-pub fn discover_cluster_id(config: &Config) -> Result<ClusterId, String> {
+pub fn discover_cluster_id(config: &Config) -> Result<ClusterId> {
     let others = || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, address)| address.as_str());
     if config.tls.is_some() || others().next().is_none() {
-        return Err(
-            "cluster: a joining node needs the cluster's name; `quorate status --json` of a member shows it".into()
-        );
+        bail!("cluster: a joining node needs the cluster's name; `quorate status --json` of a member shows it");
     }
     let mut errors = Vec::new();
     for (address, response) in others().zip(query_members(config, None, others())?) {
@@ -53,5 +52,5 @@ pub fn discover_cluster_id(config: &Config) -> Result<ClusterId, String> {
             Err(error) => errors.push(format!("{address}: {error}")),
         }
     }
-    Err(format!("cluster: no member returned the cluster's name, so pass --cluster: {}", errors.join("; ")))
+    bail!("cluster: no member returned the cluster's name, so pass --cluster: {}", errors.join("; "))
 }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use quorate_base::date;
 use quorate_runtime::config::{self, Config};
 use quorate_runtime::{self as runtime, DataDir, DirError, admin};
@@ -86,11 +87,12 @@ impl Report {
 }
 
 /// Runs the checks. The exit status has the same meaning as for `quorate status`.
-pub fn run(args: Args) -> Result<ExitCode, String> {
+pub fn run(args: Args) -> Result<ExitCode> {
     let config = super::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     let mut report = Report::default();
-    let node = admin_endpoint(&config).ok_or("it has no admin door".to_owned());
-    let running = RunningNode::find(&config, node.as_ref().ok());
+    let node = admin_endpoint(&config);
+    let fetch = |path: &str| fetch_page(node.as_ref().context("it has no admin port")?, path);
+    let running = RunningNode::find(&config, node.as_ref());
     if let Some(RunningNode { pid }) = &running {
         let process = pid.map_or("another user's process".into(), |pid| format!("process {pid}"));
         report.good("node", format!("node {} runs here, as {process}", config.node));
@@ -102,8 +104,7 @@ pub fn run(args: Args) -> Result<ExitCode, String> {
     host::check_limits(&config, running.as_ref().and_then(|node| node.pid), &mut report);
     ports::check(&config, running.as_ref(), &mut report);
     check_credentials(&config, &mut report);
-    let cluster = node.as_ref().map_err(String::clone).and_then(|endpoint| fetch_page(endpoint, "/cluster"));
-    match &cluster {
+    match &fetch("/cluster") {
         Ok(text) => add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report),
         Err(error) if running.is_some() => {
             report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
@@ -117,10 +118,8 @@ pub fn run(args: Args) -> Result<ExitCode, String> {
         print!("{}", report.render());
     }
     if let Some(file) = &args.bundle {
-        let pages = ["/status", "/cluster", "/metrics", "/log"].map(|path| {
-            let text = node.as_ref().map_err(String::clone).and_then(|endpoint| fetch_page(endpoint, path));
-            (path, text.unwrap_or_else(|error| format!("unavailable: {error}\n")))
-        });
+        let pages = ["/status", "/cluster", "/metrics", "/log"]
+            .map(|path| (path, fetch(path).unwrap_or_else(|error| format!("unavailable: {error}\n"))));
         bundle::write(file, &config, args.config.as_deref(), &findings, &pages, &args.logs)?;
         eprintln!("{} is written; review it before you share it", file.display());
     }
@@ -165,11 +164,11 @@ fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
 /// The timeout for one request to the admin port.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String, String> {
+fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String> {
     match http::request(endpoint, "GET", path, REQUEST_TIMEOUT) {
         Ok((200, text)) => Ok(text),
-        Ok((code, text)) => Err(format!("{code} {}", text.trim())),
-        Err(error) => Err(format!("{} does not answer: {error}", endpoint.address)),
+        Ok((code, text)) => bail!("{code} {}", text.trim()),
+        Err(error) => bail!("{} does not answer: {error}", endpoint.address),
     }
 }
 

@@ -18,6 +18,7 @@ mod self_signed;
 mod settings;
 mod urls;
 
+use anyhow::{Context, Result, anyhow, bail};
 use flags::{Effect, FLAGS};
 use quorate_doors::etcd::VERSION;
 use quorate_runtime as runtime;
@@ -30,7 +31,7 @@ use crate::tools::serve;
 /// The exit status of etcd for an invalid command line.
 const USAGE_EXIT_CODE: i32 = 2;
 
-pub fn run(args: &[String]) -> Result<(), String> {
+pub fn run(args: &[String]) -> Result<()> {
     if let Some((command, rest)) = args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
     {
         return gateway::run(command, rest);
@@ -38,19 +39,19 @@ pub fn run(args: &[String]) -> Result<(), String> {
     runtime::use_huge_pages();
     let mut plan = match build_plan(args) {
         Ok(plan) => plan,
-        Err(EarlyExit::Help) => {
-            print!("{}", help());
+        Err(error) => {
+            match error.downcast::<EarlyExit>()? {
+                EarlyExit::Help => print!("{}", help()),
+                EarlyExit::Version => {
+                    println!("etcd Version: {VERSION}\nquorate {}, in its place", env!("CARGO_PKG_VERSION"))
+                }
+                EarlyExit::Usage(error) => {
+                    eprintln!("{error}\n`quorate etcd --help` lists the flags.");
+                    std::process::exit(USAGE_EXIT_CODE);
+                }
+            }
             return Ok(());
         }
-        Err(EarlyExit::Version) => {
-            println!("etcd Version: {VERSION}\nquorate {}, in its place", env!("CARGO_PKG_VERSION"));
-            return Ok(());
-        }
-        Err(EarlyExit::Usage(error)) => {
-            eprintln!("{error}\n`quorate etcd --help` lists the flags.");
-            std::process::exit(USAGE_EXIT_CODE);
-        }
-        Err(EarlyExit::Invalid(error)) => return Err(error),
     };
     serve::init_logging(plan.config.log);
     for warning in &plan.warnings {
@@ -60,48 +61,44 @@ pub fn run(args: &[String]) -> Result<(), String> {
     for (paths, hosts, years) in std::mem::take(&mut plan.certs_to_generate) {
         self_signed::generate(&paths.cert, &paths.key, hosts, years)?;
     }
-    runtime::serve(plan.config, None).map_err(|e| e.to_string())
+    Ok(runtime::serve(plan.config, None)?)
 }
 
 /// Builds the node configuration from etcd flags and the environment. Used by imports.
-pub fn build_config(args: &[String]) -> Result<Config, String> {
-    build_plan(args).map(|plan| plan.config).map_err(|exit| match exit {
-        EarlyExit::Usage(error) | EarlyExit::Invalid(error) => error,
-        EarlyExit::Help | EarlyExit::Version => "expected the flags of `quorate etcd` after --".into(),
-    })
+pub fn build_config(args: &[String]) -> Result<Config> {
+    Ok(build_plan(args)?.config)
 }
 
-fn build_plan(args: &[String]) -> Result<StartupPlan, EarlyExit> {
+fn build_plan(args: &[String]) -> Result<StartupPlan> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     let raw = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
-    let (settings, mut warnings) = apply_settings(raw).map_err(EarlyExit::Invalid)?;
+    let (settings, mut warnings) = apply_settings(raw)?;
     let extra_args = settings
         .extra_config
         .as_deref()
         .map(|file| serve::read_args_file(file, "--quorate-config"))
-        .transpose()
-        .map_err(EarlyExit::Invalid)?
+        .transpose()?
         .unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut plan = settings.into_plan(extra_args, cores).map_err(EarlyExit::Invalid)?;
+    let mut plan = settings.into_plan(extra_args, cores)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }
 
 /// Converts raw values into `Settings`. Also returns warnings for flags that have no effect.
-fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>), String> {
+fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>)> {
     let (mut settings, mut warnings, mut ignored) = (Settings::default(), Vec::new(), Vec::new());
     for (flag, value) in raw.values {
         match flag.effect {
             Effect::Set(setter) => {
-                setter(&mut settings, &value).map_err(|error| format!("--{}={value}: {error}", flag.name))?;
+                setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?;
             }
             _ if value == flag.default => {}
             Effect::Ignored => ignored.push(flag.name.to_owned()),
             Effect::Unsupported(hint) => warnings.push(format!("--{} has no effect: {hint}", flag.name)),
-            Effect::Rejected(hint) => return Err(format!("--{} is refused: {hint}", flag.name)),
+            Effect::Rejected(hint) => bail!("--{} is refused: {hint}", flag.name),
         }
     }
     if !ignored.is_empty() {
@@ -114,7 +111,7 @@ fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>), String> {
 }
 
 /// Ensures that the data directory belongs to this node. Formats an empty directory after checking with the other members.
-fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
+fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     let data_dir = plan.config.data_dir.clone();
     force_new_cluster::complete(&data_dir)?;
     if serve::load_owner(&mut plan.config)? {
@@ -129,7 +126,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
     } else {
         join::check_founder(plan)?;
     }
-    let (cluster, _) = runtime::format(&plan.config, plan.is_joining).map_err(|e| e.to_string())?;
+    let (cluster, _) = runtime::format(&plan.config, plan.is_joining)?;
     tracing::info!(
         "{} was empty, and has been formatted for node {} of cluster {cluster}",
         data_dir.display(),
@@ -138,13 +135,13 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
     Ok(())
 }
 
-fn etcd_data_error(plan: &StartupPlan) -> String {
+fn etcd_data_error(plan: &StartupPlan) -> anyhow::Error {
     let data_dir = plan.config.data_dir.display();
     let cluster_hint = match plan.peer_urls.is_empty() {
         true => "",
         false => ", on every member with the same file",
     };
-    format!(
+    anyhow!(
         "{data_dir} holds data that etcd wrote, so the node will not start there. Import it{cluster_hint}: `quorate import etcd \
          {data_dir}/member/snap/db -- FLAGS`, with the flags of this command, then start again"
     )

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::host_of;
 use quorate_mover::snapshot::{ChecksumVerifier, SNAPSHOT};
 use quorate_tls::{self as tls, Socket};
@@ -26,13 +27,8 @@ pub struct EtcdClient {
 
 impl EtcdClient {
     /// Connects to `endpoint`, which is `HOST:PORT`. If `user` gives a name and a password, also logs in.
-    pub fn connect(
-        endpoint: &str,
-        tls: Option<TlsFiles<'_>>,
-        user: Option<(&str, &str)>,
-    ) -> Result<EtcdClient, String> {
-        let mut tls =
-            tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose().map_err(|e| e.to_string())?;
+    pub fn connect(endpoint: &str, tls: Option<TlsFiles<'_>>, user: Option<(&str, &str)>) -> Result<EtcdClient> {
+        let mut tls = tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
         tls.iter_mut().for_each(|tls| Arc::make_mut(tls).alpn_protocols = vec![b"h2".to_vec()]);
         let open = || {
             let address = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
@@ -41,7 +37,7 @@ impl EtcdClient {
             Socket::new(stream, host_of(endpoint), tls.as_ref())
         };
         let socket =
-            open().map_err(|error| format!("{endpoint}: {error}; check the address, and whether it needs TLS"))?;
+            open().map_err(|error| anyhow!("{endpoint}: {error}; check the address, and whether it needs TLS"))?;
         let mut client = EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
         client.grpc.authority = endpoint.to_owned();
         let preface = client.grpc.connect();
@@ -59,23 +55,18 @@ impl EtcdClient {
         Ok(client)
     }
 
-    fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.socket.write_all(bytes).map_err(|error| format!("{}: {error}", self.endpoint))
+    fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        self.socket.write_all(bytes).with_context(|| format!("{}", self.endpoint))
     }
 
     /// Makes a gRPC call and passes each response message to `on_message`.
-    fn call(
-        &mut self,
-        path: &str,
-        request: &[u8],
-        mut on_message: impl FnMut(&[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
+    fn call(&mut self, path: &str, request: &[u8], mut on_message: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let (mut out, mut buf) = (Vec::new(), vec![0; 256 << 10]);
         self.grpc.call(&mut out, path, request);
         loop {
             self.send(&out)?;
             out.clear();
-            let with_context = |error: &dyn std::fmt::Display| format!("{}: {error}; try again", self.endpoint);
+            let with_context = |error: &dyn std::fmt::Display| anyhow!("{}: {error}; try again", self.endpoint);
             let count = self.socket.read(&mut buf).map_err(|error| with_context(&error))?;
             if count == 0 {
                 return Err(with_context(&"it closed the connection"));
@@ -86,7 +77,7 @@ impl EtcdClient {
                     GrpcEvent::Message(_, message) => on_message(&message)?,
                     GrpcEvent::Ended(_, 0, _) => return Ok(()),
                     GrpcEvent::Ended(_, code, text) => {
-                        return Err(format!("{} refuses: {text} (code {code})", self.endpoint));
+                        bail!("{} refuses: {text} (code {code})", self.endpoint);
                     }
                 }
             }
@@ -94,7 +85,7 @@ impl EtcdClient {
     }
 
     /// Passes a snapshot to `write` as it arrives. Returns its length after checking the checksum at its end.
-    pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), String>) -> Result<u64, String> {
+    pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<u64> {
         let (mut checksum, mut length) = (ChecksumVerifier::default(), 0);
         self.call(SNAPSHOT, &[], |response| {
             let blob = bytes_field(response, 3);
@@ -104,7 +95,7 @@ impl EtcdClient {
         })?;
         match checksum.is_valid() {
             true => Ok(length),
-            false => Err(format!("the snapshot from {} does not match its checksum; try again", self.endpoint)),
+            false => bail!("the snapshot from {} does not match its checksum; try again", self.endpoint),
         }
     }
 }

@@ -3,8 +3,10 @@
 
 mod zookeeper;
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
 
 use crate::tools::etcd_client::EtcdClient;
 use crate::tools::private_file;
@@ -38,20 +40,20 @@ pub struct Args {
     tls_key: Option<PathBuf>,
 }
 
-pub fn run(export: Export) -> Result<(), String> {
+pub fn run(export: Export) -> Result<()> {
     match export {
         Export::Etcd(args) => export_etcd(args),
         Export::Zookeeper(args) => zookeeper::run(&args),
     }
 }
 
-fn export_etcd(args: Args) -> Result<(), String> {
+fn export_etcd(args: Args) -> Result<()> {
     let (path, temp_path) = (&args.file, args.file.with_added_extension("part"));
     if path.exists() {
-        return Err(format!("{}: it exists; name another file", path.display()));
+        bail!("{}: it exists; name another file", path.display());
     }
     let bytes = save(&args, &temp_path).and_then(|bytes| {
-        publish(&temp_path, path).map_err(|error| format!("{}: {error}", path.display()))?;
+        publish(&temp_path, path).with_context(|| path.display().to_string())?;
         Ok(bytes)
     });
     let bytes = bytes.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
@@ -60,14 +62,15 @@ fn export_etcd(args: Args) -> Result<(), String> {
 }
 
 /// Writes the snapshot to a file, and returns its length.
-fn save(args: &Args, temp_path: &Path) -> Result<u64, String> {
+fn save(args: &Args, temp_path: &Path) -> Result<u64> {
     let endpoint = args.endpoint.split_once("://").map_or(&args.endpoint[..], |(_, address)| address);
     let tls = args.tls_ca.as_deref().map(|ca| (ca, args.tls_cert.as_deref().zip(args.tls_key.as_deref())));
-    let user = args.user.as_ref().map(|user| user.split_once(':').ok_or("--user must be NAME:PASSWORD")).transpose()?;
+    let user =
+        args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD")).transpose()?;
     let mut client = EtcdClient::connect(endpoint, tls, user)?;
-    let with_path = |error: io::Error| format!("{}: {error}", temp_path.display());
-    let mut out = private_file::create(temp_path).map_err(with_path)?;
-    let length = client.snapshot(|bytes| out.write_all(bytes).map_err(with_path))?;
-    out.sync_all().map_err(with_path)?;
+    let context = || format!("cannot write {}", temp_path.display());
+    let mut out = private_file::create(temp_path).with_context(context)?;
+    let length = client.snapshot(|bytes| out.write_all(bytes).with_context(context))?;
+    out.sync_all().with_context(context)?;
     Ok(length)
 }

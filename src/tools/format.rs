@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::Result;
 use quorate_runtime as runtime;
 use quorate_runtime::config;
 
@@ -28,7 +29,7 @@ pub struct Args {
     keys: config::Args,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let (mut config, _) = zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, !args.join)?;
     if args.once && serve::load_owner(&mut config)? {
         println!("{} is already formatted for node {}", config.data_dir.display(), config.node);
@@ -37,7 +38,7 @@ pub fn run(args: Args) -> Result<(), String> {
     if args.join && config.cluster.is_none() {
         config.cluster = Some(discovery::discover_cluster_id(&config)?);
     }
-    let (cluster, incarnation) = runtime::format(&config, args.join).map_err(|e| e.to_string())?;
+    let (cluster, incarnation) = runtime::format(&config, args.join)?;
     println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
     println!("this is its incarnation {incarnation}");
     if args.join {

@@ -4,6 +4,7 @@ mod consul;
 mod etcd;
 mod zookeeper;
 
+use anyhow::Result;
 use quorate_base::Block;
 use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
 
@@ -17,7 +18,7 @@ pub enum Import {
     Zookeeper(zookeeper::Args),
 }
 
-pub fn run(import: Import) -> Result<(), String> {
+pub fn run(import: Import) -> Result<()> {
     match import {
         Import::Consul(args) => consul::run(args),
         Import::Etcd(args) => etcd::run(args),

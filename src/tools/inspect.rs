@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::{Result, bail};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
 use quorate_journal::superblock::{self, CopyError};
@@ -20,16 +21,16 @@ pub struct Args {
     batches: bool,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
-    let dir = DataDir::open_read_only(&args.dir).map_err(|error| error.to_string())?;
+pub fn run(args: Args) -> Result<()> {
+    let dir = DataDir::open_read_only(&args.dir)?;
     let mut disk = FileDisk::new(Arc::new(dir));
     let mut text = String::new();
     let is_intact = describe(&mut disk, args.batches, &mut text);
     print!("{text}");
     match is_intact {
         Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{}: damage was found, see above", args.dir.display())),
-        Err(error) => Err(format!("{}: {error}", args.dir.display())),
+        Ok(false) => bail!("{}: damage was found, see above", args.dir.display()),
+        Err(error) => bail!("{}: {error}", args.dir.display()),
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_client::{Client, Config, Error, Kv, Tls};
@@ -26,7 +27,7 @@ pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong a
 /// There is no such key, or a condition does not hold.
 const EXIT_NO_MATCH: u8 = 3;
 /// The outcome is unknown.
-const EXIT_UNKNOWN: u8 = 4;
+pub const EXIT_UNKNOWN: u8 = 4;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -64,33 +65,11 @@ pub struct OutputFormat {
     json: bool,
 }
 
-/// The exit status of a command, or its error.
-type CommandResult = Result<ExitCode, Failure>;
-
-/// The exit status and the error message of a failed command.
-pub struct Failure(pub ExitCode, pub String);
-
-impl From<String> for Failure {
-    fn from(message: String) -> Failure {
-        Failure(ExitCode::FAILURE, message)
-    }
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        let status = match error {
-            Error::Unreachable { .. } => 1,
-            _ if error.is_ambiguous() => EXIT_UNKNOWN,
-            _ => 1,
-        };
-        Failure(status.into(), error.to_string())
-    }
-}
-
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        error.to_string().into()
-    }
+/// Whether a request has failed in a way that leaves open if it took effect.
+pub fn is_outcome_unknown(error: &anyhow::Error) -> bool {
+    error
+        .downcast_ref::<Error>()
+        .is_some_and(|error| error.is_ambiguous() && !matches!(error, Error::Unreachable { .. }))
 }
 
 #[derive(clap::Subcommand)]
@@ -152,7 +131,7 @@ pub enum Command {
     },
 }
 
-pub fn run(command: Command) -> CommandResult {
+pub fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Get { get, args } => get.run(&mut args.servers.connect()?, args.form),
         Command::Ls { ls, args } => ls.run(&mut args.servers.connect()?, args.form),
@@ -166,11 +145,11 @@ pub fn run(command: Command) -> CommandResult {
 }
 
 impl ConnectArgs {
-    fn connect(&self) -> Result<Client, Failure> {
+    fn connect(&self) -> Result<Client> {
         Ok(Client::connect(self.config()?)?)
     }
 
-    fn config(&self) -> Result<Config, String> {
+    fn config(&self) -> Result<Config> {
         let servers = match &self.cluster {
             Some(file) => read_cluster_file(file, "native")?,
             None if self.server.is_empty() => vec!["127.0.0.1:7411".to_owned()],
@@ -179,7 +158,7 @@ impl ConnectArgs {
         let mut config = Config::new(servers).timeout(Duration::from_secs(self.timeout));
         if let Some(ca) = &self.tls_ca {
             let client_cert = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
-            config = config.tls(Tls::load(ca, client_cert).map_err(|message| message.to_string())?);
+            config = config.tls(Tls::load(ca, client_cert)?);
         }
         Ok(config)
     }
@@ -236,8 +215,8 @@ fn kv_to_json(kv: &Kv, with_value: bool) -> Value {
 }
 
 /// Parses a hexadecimal lease id, as etcdctl prints it.
-fn lease_id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|_| "a lease id is a hexadecimal number".into())
+fn lease_id(text: &str) -> Result<u64> {
+    u64::from_str_radix(text, 16).map_err(|_| anyhow!("a lease id is a hexadecimal number"))
 }
 
 #[cfg(test)]

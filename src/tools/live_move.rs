@@ -6,6 +6,7 @@ mod status;
 use std::io::{BufRead, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::tools::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
@@ -100,7 +101,7 @@ enum Step {
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let query =
         |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
     match args.step {
@@ -148,30 +149,27 @@ pub fn run(args: Args) -> Result<(), String> {
 }
 
 impl Confirmation {
-    fn confirm(&self, prompt: &str) -> Result<(), String> {
+    fn confirm(&self, prompt: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
-            return Err("there is no terminal to ask for a confirmation; pass --yes".into());
+            bail!("there is no terminal to ask for a confirmation; pass --yes");
         }
         print!("{prompt} [y/N] ");
         let mut line = String::new();
-        std::io::stdout()
-            .flush()
-            .and_then(|()| std::io::stdin().lock().read_line(&mut line))
-            .map_err(|error| error.to_string())?;
-        if matches!(line.trim(), "y" | "yes") { Ok(()) } else { Err("nothing was changed".into()) }
+        std::io::stdout().flush().and_then(|()| std::io::stdin().lock().read_line(&mut line))?;
+        if matches!(line.trim(), "y" | "yes") { Ok(()) } else { bail!("nothing was changed") }
     }
 }
 
 /// Fetches the leader's report on the move. Retries during an election.
-fn fetch_report(nodes: &AdminTargets) -> Result<Value, String> {
+fn fetch_report(nodes: &AdminTargets) -> Result<Value> {
     let start = Instant::now();
     loop {
         match nodes::send_command(&nodes.node_with_leader()?.endpoint, "GET", "/move") {
-            Ok(report) if report["phase"].is_null() => return Err(status::as_text(&report["trouble"]).into()),
-            Err(error) if start.elapsed() < SETTLE_TIMEOUT && error.contains("the leader") => {
+            Ok(report) if report["phase"].is_null() => bail!("{}", status::as_text(&report["trouble"])),
+            Err(error) if start.elapsed() < SETTLE_TIMEOUT && error.to_string().contains("the leader") => {
                 std::thread::sleep(4 * POLL_INTERVAL)
             }
             result => return result,
@@ -179,7 +177,7 @@ fn fetch_report(nodes: &AdminTargets) -> Result<Value, String> {
     }
 }
 
-fn fetch_data(nodes: &AdminTargets) -> Result<Value, String> {
+fn fetch_data(nodes: &AdminTargets) -> Result<Value> {
     // Prefer the leader, which has applied the latest step. Fall back to another node if the leader's admin address is unknown.
     let node = nodes.leader().or_else(|_| nodes.node_with_leader())?;
     nodes::send_command(&node.endpoint, "GET", "/move/data")
@@ -196,16 +194,14 @@ fn print_seal(nodes: &AdminTargets) {
 }
 
 /// Starts a move command and prints its steps until it finishes.
-fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value, String> {
+fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
     let id =
         nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["order"].take();
     let mut printed = (0, 0);
     loop {
         let command = fetch_report(nodes)?["order"].take();
         if command["id"] != id {
-            return Err(
-                "the leader has changed during the step; see `quorate move status` for what has taken effect".into()
-            );
+            bail!("the leader has changed during the step; see `quorate move status` for what has taken effect");
         }
         for step in status::as_array(&command["steps"]).iter().skip(printed.0) {
             println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), status::as_text(&step["what"]));
@@ -219,7 +215,7 @@ fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value, String> {
             .for_each(|note| println!("{}", status::as_text(note)));
         printed = (status::as_array(&command["steps"]).len(), status::as_array(&command["notes"]).len());
         match command["error"].as_str() {
-            Some(error) => return Err(error.to_owned()),
+            Some(error) => bail!("{error}"),
             None if command["done"] == true => return Ok(command),
             None => std::thread::sleep(POLL_INTERVAL),
         }
@@ -227,12 +223,12 @@ fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value, String> {
 }
 
 /// Prints the progress of the initial load until the copy has been verified.
-fn await_verification(nodes: &AdminTargets) -> Result<(), String> {
+fn await_verification(nodes: &AdminTargets) -> Result<()> {
     let (mut last_line, mut printed_at) = (String::new(), Instant::now());
     loop {
         let report = fetch_report(nodes)?;
         if let Some(error) = report["proof"]["failure"].as_str() {
-            return Err(format!("the proof has failed: {error}"));
+            bail!("the proof has failed: {error}");
         }
         let line = status::summary(&report);
         if report["proof"]["equal"] == true && !report["lag"]["ms"].is_null() || report["phase"] == "none" {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use anyhow::{Context, Result};
 use clap::CommandFactory;
 use clap_complete::Shell;
 
@@ -25,17 +26,17 @@ pub struct Man {
 }
 
 impl Completions {
-    pub fn run(&self) -> Result<(), String> {
+    pub fn run(&self) -> Result<()> {
         clap_complete::generate(self.shell, &mut Cli::command(), "quorate", &mut io::stdout());
         Ok(())
     }
 }
 
 impl Man {
-    pub fn run(&self) -> Result<(), String> {
+    pub fn run(&self) -> Result<()> {
         let result = std::fs::create_dir_all(&self.dir);
         let result = result.and_then(|()| clap_mangen::generate_to(Cli::command(), &self.dir));
-        result.map_err(|error| format!("{}: {error}", self.dir.display()))
+        result.with_context(|| self.dir.display().to_string())
     }
 }
 

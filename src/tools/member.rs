@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::Value;
 
 use crate::tools::nodes::{AdminTargets, NodeStatus};
@@ -45,27 +46,27 @@ enum Action {
     },
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
+pub fn run(args: &Args) -> Result<()> {
     match &args.action {
         Action::List { nodes } => print_members(&nodes.leader()?),
         Action::Add { id, address, nodes } => {
             if let Some(member) = find_member(&nodes.leader()?, *id) {
-                return Err(format!(
+                bail!(
                     "node {id} is a member already, at {}; `quorate member promote` makes a learner a voter",
                     member["address"].as_str().unwrap_or_default()
-                ));
+                );
             }
             change_members(nodes, "POST", &format!("/member/{id}?role=learner&address={address}"))
         }
         Action::Promote { id, nodes } => {
-            let member = find_member(&nodes.leader()?, *id).ok_or_else(|| not_a_member(*id))?;
+            let member = find_member(&nodes.leader()?, *id).with_context(|| not_a_member(*id))?;
             if member["role"] == "voter" {
-                return Err(format!("node {id} is a voter already"));
+                bail!("node {id} is a voter already");
             }
             change_members(nodes, "POST", &format!("/member/{id}?role=voter"))
         }
         Action::Remove { id, nodes } => {
-            find_member(&nodes.leader()?, *id).ok_or_else(|| not_a_member(*id))?;
+            find_member(&nodes.leader()?, *id).with_context(|| not_a_member(*id))?;
             change_members(nodes, "DELETE", &format!("/member/{id}"))
         }
     }
@@ -81,7 +82,7 @@ fn find_member(leader: &NodeStatus, id: u8) -> Option<Value> {
 }
 
 /// Sends a membership change to the leader, waits until it is committed, and prints the resulting members.
-fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<(), String> {
+fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()> {
     let (leader, _) = nodes.send_to_leader(method, target)?;
     // The leader's log already contains the change. It is therefore committed once any node's commit index reaches the leader's
     // current last index.
@@ -91,8 +92,8 @@ fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()
     reported.iter().find(|reported| is_committed(reported)).map_or(Ok(()), print_members)
 }
 
-fn print_members(node: &NodeStatus) -> Result<(), String> {
-    let status = node.status.as_ref().map_err(String::clone)?;
+fn print_members(node: &NodeStatus) -> Result<()> {
+    let status = node.status.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     println!("{:>4}  {:<8}  address", "node", "role");
     for member in status["members"].as_array().into_iter().flatten() {
         let leader_suffix = if member["id"] == status["leader"] { "  leads" } else { "" };

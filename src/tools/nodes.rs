@@ -4,10 +4,12 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::host_of;
 use quorate_tls as tls;
 use serde_json::Value;
 
+use crate::tools::error::Hint;
 use crate::tools::http::{self, AdminEndpoint};
 
 #[derive(Clone, clap::Args)]
@@ -36,7 +38,7 @@ pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The result of a status request to one node.
 pub struct NodeStatus {
     pub endpoint: AdminEndpoint,
-    pub status: Result<Value, String>,
+    pub status: Result<Value>,
 }
 
 impl NodeStatus {
@@ -52,17 +54,17 @@ impl NodeStatus {
 }
 
 /// Reads each node's address for `door` from the cluster.json of a `quorate dev`.
-pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>, String> {
-    let with_path = |error: String| format!("{}: {error}; check --cluster", file.display());
-    let text = std::fs::read_to_string(file).map_err(|e| with_path(e.to_string()))?;
-    let value: Value = serde_json::from_str(&text).map_err(|e| with_path(e.to_string()))?;
+pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
+    let read = || anyhow::Ok(serde_json::from_str(&std::fs::read_to_string(file)?)?);
+    let value: Value = read().with_context(|| format!("cannot read {}", file.display())).hint("check --cluster")?;
     let nodes = value["nodes"].as_array().cloned().unwrap_or_default();
     let addresses: Vec<_> = nodes.iter().filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
-    if addresses.is_empty() { Err(with_path(format!("it names no {door} door"))) } else { Ok(addresses) }
+    ensure!(!addresses.is_empty(), "{} names no {door} port; check --cluster", file.display());
+    Ok(addresses)
 }
 
 impl AdminTargets {
-    fn addresses(&self) -> Result<Vec<String>, String> {
+    fn addresses(&self) -> Result<Vec<String>> {
         match &self.cluster {
             None if self.admin.is_empty() => Ok(vec!["127.0.0.1:7470".to_owned()]),
             None => Ok(self.admin.clone()),
@@ -70,13 +72,13 @@ impl AdminTargets {
         }
     }
 
-    pub fn endpoints(&self) -> Result<Vec<AdminEndpoint>, String> {
+    pub fn endpoints(&self) -> Result<Vec<AdminEndpoint>> {
         let addresses = self.addresses()?;
         let tls = match &self.tls_ca {
             None => None,
             Some(ca) => {
                 let client_cert = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
-                Some(tls::client_config(ca, client_cert).map_err(|e| e.to_string())?)
+                Some(tls::client_config(ca, client_cert)?)
             }
         };
         let resolve = |name: &String| {
@@ -84,23 +86,23 @@ impl AdminTargets {
             let host = host_of(name).to_owned();
             resolved
                 .map(|address| AdminEndpoint { address, host, tls: tls.clone() })
-                .ok_or_else(|| format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470"))
+                .with_context(|| format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470"))
         };
         addresses.iter().map(resolve).collect()
     }
 
     /// Fetches the status of all nodes in parallel, so that a hung node does not delay the others.
-    pub fn fetch_statuses(&self) -> Result<Vec<NodeStatus>, String> {
+    pub fn fetch_statuses(&self) -> Result<Vec<NodeStatus>> {
         let spawn_request = |endpoint: AdminEndpoint| {
             std::thread::spawn(move || NodeStatus { status: fetch_status(&endpoint), endpoint })
         };
         let threads: Vec<_> = self.endpoints()?.into_iter().map(spawn_request).collect();
-        threads.into_iter().map(|thread| thread.join().map_err(|_| "a request thread panicked".into())).collect()
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a request thread panicked"))).collect()
     }
 
     /// Fetches the status of all members from the first node that responds. Moves that node to the front of the address list, and
     /// adds the admin addresses that it reports as fallbacks for later calls.
-    pub fn overview(&mut self) -> Result<Value, String> {
+    pub fn overview(&mut self) -> Result<Value> {
         let (mut names, mut failures) = (self.addresses()?, Vec::new());
         for (index, endpoint) in self.endpoints()?.iter().enumerate() {
             match fetch_json(endpoint, "/cluster", "members") {
@@ -119,26 +121,26 @@ impl AdminTargets {
                     (self.admin, self.cluster) = (names, None);
                     return Ok(cluster);
                 }
-                Err(error) => failures.push(error),
+                Err(error) => failures.push(format!("{error:#}")),
             }
         }
-        Err(failures.join("\n"))
+        bail!(failures.join("\n"))
     }
 
     /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership, picks the one with the highest
     /// epoch.
-    pub fn leader(&self) -> Result<NodeStatus, String> {
+    pub fn leader(&self) -> Result<NodeStatus> {
         self.wait_for_node(|status| {
             status.into_iter().filter(|status| status.leader_epoch().is_some()).max_by_key(NodeStatus::leader_epoch)
         })
     }
 
     /// Waits until some node knows a leader, and returns that node.
-    pub fn node_with_leader(&self) -> Result<NodeStatus, String> {
+    pub fn node_with_leader(&self) -> Result<NodeStatus> {
         self.wait_for_node(|status| status.into_iter().find(|status| status.number("leader").is_some()))
     }
 
-    fn wait_for_node(&self, choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>) -> Result<NodeStatus, String> {
+    fn wait_for_node(&self, choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>) -> Result<NodeStatus> {
         let start = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
@@ -148,14 +150,14 @@ impl AdminTargets {
             }
             // Waiting does not help if no node responds or the leader's admin address is unknown.
             if start.elapsed() > SETTLE_TIMEOUT || !reason.is_transient {
-                return Err(reason.text);
+                bail!(reason.text);
             }
             std::thread::sleep(Duration::from_millis(200));
         }
     }
 
     /// Sends an admin command to the leader. Returns the leader's status and its response.
-    pub fn send_to_leader(&self, method: &str, target: &str) -> Result<(NodeStatus, Value), String> {
+    pub fn send_to_leader(&self, method: &str, target: &str) -> Result<(NodeStatus, Value)> {
         let leader = self.leader()?;
         let response = send_command(&leader.endpoint, method, target)?;
         Ok((leader, response))
@@ -163,7 +165,7 @@ impl AdminTargets {
 
     /// Polls the status of all nodes until `is_done` returns true. After `SETTLE_TIMEOUT`, fails with an error that names
     /// `action`.
-    pub fn wait_until(&self, action: &str, is_done: impl Fn(&[NodeStatus]) -> bool) -> Result<Vec<NodeStatus>, String> {
+    pub fn wait_until(&self, action: &str, is_done: impl Fn(&[NodeStatus]) -> bool) -> Result<Vec<NodeStatus>> {
         let start = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
@@ -171,9 +173,7 @@ impl AdminTargets {
                 return Ok(statuses);
             }
             if start.elapsed() > SETTLE_TIMEOUT {
-                return Err(format!(
-                    "{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see `quorate status`"
-                ));
+                bail!("{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see `quorate status`");
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -181,44 +181,44 @@ impl AdminTargets {
 }
 
 /// Sends an admin command to a node and returns the response.
-pub fn send_command(endpoint: &AdminEndpoint, method: &str, target: &str) -> Result<Value, String> {
+pub fn send_command(endpoint: &AdminEndpoint, method: &str, target: &str) -> Result<Value> {
     let result = http::request(endpoint, method, target, REQUEST_TIMEOUT);
     let (code, body) = result.map_err(|e| unreachable_error(endpoint.address, &e))?;
     let value: Value = serde_json::from_str(&body).unwrap_or_default();
     match code {
         200 => Ok(value),
-        _ => Err(format!("{} refuses: {}", endpoint.address, value["error"].as_str().unwrap_or(body.trim()))),
+        _ => bail!("{} refuses: {}", endpoint.address, value["error"].as_str().unwrap_or(body.trim())),
     }
 }
 
-pub fn fetch_status(endpoint: &AdminEndpoint) -> Result<Value, String> {
+pub fn fetch_status(endpoint: &AdminEndpoint) -> Result<Value> {
     fetch_json(endpoint, "/status", "node")
 }
 
 /// Fetches JSON from `path`. A valid response must contain the field `key`.
-fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value, String> {
+fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value> {
     let address = endpoint.address;
     let (code, body) =
         http::request(endpoint, "GET", path, REQUEST_TIMEOUT).map_err(|e| unreachable_error(address, &e))?;
     let value: Option<Value> = serde_json::from_str(&body).ok();
     match (code, value) {
         (200, Some(value)) if !value[key].is_null() => Ok(value),
-        (404, Some(_)) => Err(format!(
-            "{address} runs an older release, which has no page {path}; name the admin door of a newer member"
-        )),
-        (_, Some(value)) if value["error"].is_string() => {
-            Err(format!("{address}: {}", value["error"].as_str().unwrap_or_default()))
+        (404, Some(_)) => {
+            bail!("{address} runs an older release, which has no page {path}; name the admin door of a newer member")
         }
-        _ => Err(format!("{address} answers, but it is not a quorate admin door; check --admin (usually port 7470)")),
+        (_, Some(value)) if value["error"].is_string() => {
+            bail!("{address}: {}", value["error"].as_str().unwrap_or_default())
+        }
+        _ => bail!("{address} answers, but it is not a quorate admin door; check --admin (usually port 7470)"),
     }
 }
 
-pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> String {
+pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> anyhow::Error {
     match error.kind() {
         std::io::ErrorKind::InvalidData => {
-            format!("{address}: no TLS: {error}; check --tls-ca and --tls-cert")
+            anyhow!("{address}: no TLS: {error}; check --tls-ca and --tls-cert")
         }
-        _ => format!(
+        _ => anyhow!(
             "{address} does not answer: {error}; check --admin, whether the node runs, and whether it needs --tls-ca"
         ),
     }
@@ -231,8 +231,8 @@ struct NoLeaderReason {
 
 /// Explains why none of these nodes is the leader, and whether waiting may help.
 fn explain_no_leader(status: &[NodeStatus]) -> NoLeaderReason {
-    let failures: Vec<&str> =
-        status.iter().filter_map(|status| status.status.as_ref().err()).map(|error| &error[..]).collect();
+    let failures: Vec<String> =
+        status.iter().filter_map(|status| status.status.as_ref().err()).map(|error| format!("{error:#}")).collect();
     if failures.len() == status.len() {
         return NoLeaderReason { text: failures.join("\n"), is_transient: false };
     }

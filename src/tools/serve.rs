@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use anyhow::{Context as _, Result, bail};
 use quorate_base::Permissions;
 use quorate_observe::audit;
 use quorate_observe::recent_log::{self, LogLine};
@@ -19,7 +20,8 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use crate::tools::zoo_cfg;
+use crate::tools::error::Hint;
+use crate::tools::{error, zoo_cfg};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -34,12 +36,12 @@ pub struct Args {
 }
 
 impl Args {
-    fn load_config(&self) -> Result<(Config, Vec<String>), String> {
+    fn load_config(&self) -> Result<(Config, Vec<String>)> {
         zoo_cfg::load_config(self.zoo_cfg.as_deref(), self.config.as_deref(), self.keys.clone(), false)
     }
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     runtime::use_huge_pages();
     let (config, warnings) = args.load_config()?;
     init_logging(config.log);
@@ -47,27 +49,26 @@ pub fn run(args: Args) -> Result<(), String> {
         tracing::warn!("zoo.cfg: {warning}");
     }
     let initial_config = config.clone();
-    let permissions_source = args
-        .config
-        .clone()
-        .map(|file| runtime::PermissionsSource { file, read: Box::new(move || reload_config(&args, &initial_config)) });
-    runtime::serve(config, permissions_source).map_err(|e| e.to_string())
+    let permissions_source = args.config.clone().map(|file| runtime::PermissionsSource {
+        file,
+        read: Box::new(move || reload_config(&args, &initial_config).map_err(error::message)),
+    });
+    Ok(runtime::serve(config, permissions_source)?)
 }
 
 /// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
-fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions, String> {
+fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions> {
     let (config, _) = args.load_config()?;
     // Reject the reload if the admin address or the TLS settings have changed. A new loopback address would grant all permissions
     // by default, while the admin port still listens on the old address.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
-        return Err(
+        bail!(
             "the configuration changes the address or certificates of the admin door; restart the node to apply these \
             and the new rights"
-                .into(),
         );
     }
     if let Some(filter) = LOG_FILTER.get() {
-        filter.reload(targets(config.log)).map_err(|error| error.to_string())?;
+        filter.reload(targets(config.log))?;
     }
     tracing::info!(
         "the configuration was read again: admin rights and the log level apply now, all other settings after a restart"
@@ -117,16 +118,17 @@ pub fn raise_file_limit() {
 }
 
 /// Reads `quorate serve` settings from a TOML file. `flag` is the option that supplied the path, for error messages.
-pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args, String> {
-    let with_path = |error: String| format!("{}: {error}; check {flag}", file.display());
-    let text = std::fs::read_to_string(file).map_err(|error| with_path(error.to_string()))?;
-    config::Args::from_toml(&text).map_err(|error| with_path(error.to_string()))
+pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args> {
+    let text = std::fs::read_to_string(file)
+        .with_context(|| format!("cannot read {}", file.display()))
+        .hint(format!("check {flag}"))?;
+    config::Args::from_toml(&text).with_context(|| file.display().to_string())
 }
 
 /// Returns whether the data directory is already formatted. If so, sets `config.node` to the id on disk, and clears
 /// `config.cluster` so that the cluster id on disk applies.
-pub fn load_owner(config: &mut Config) -> Result<bool, String> {
-    let owner = runtime::data_dir_owner(config).map_err(|e| e.to_string())?;
+pub fn load_owner(config: &mut Config) -> Result<bool> {
+    let owner = runtime::data_dir_owner(config)?;
     if let Some(node) = owner {
         (config.node, config.cluster) = (node, None);
     }
@@ -134,19 +136,15 @@ pub fn load_owner(config: &mut Config) -> Result<bool, String> {
 }
 
 /// Merges the flags, the file, and the settings of ZooKeeper's file, in this order of precedence, and checks them.
-pub fn load_config(file: Option<&Path>, flags: config::Args, zoo_args: config::Args) -> Result<Config, String> {
+pub fn load_config(file: Option<&Path>, flags: config::Args, zoo_args: config::Args) -> Result<Config> {
     let merged = match file {
         None => flags.or(zoo_args),
-        Some(file) => {
-            let text = std::fs::read_to_string(file)
-                .map_err(|e| format!("cannot read {}: {e}; check --config", file.display()))?;
-            let from_file = config::Args::from_toml(&text).map_err(|e| format!("{}: {e}", file.display()))?;
-            flags.or(from_file).or(zoo_args)
-        }
+        Some(file) => flags.or(read_args_file(file, "--config")?).or(zoo_args),
     };
     let online_cores = std::thread::available_parallelism().map_or(1, usize::from);
-    merged.check(online_cores).map_err(|e| match file {
-        Some(file) => format!("{}: {e}", file.display()),
-        None => e.to_string(),
-    })
+    let config = merged.check(online_cores);
+    match file {
+        Some(file) => config.with_context(|| file.display().to_string()),
+        None => Ok(config?),
+    }
 }

@@ -8,6 +8,7 @@ mod standalone;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Result;
 use quorate_base::ClusterId;
 use quorate_runtime as runtime;
 use quorate_runtime::config;
@@ -54,7 +55,7 @@ enum Action {
     },
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     match args.action {
         Action::Save { file: Some(file), existing, nodes, .. } => save::save_to_file(&file, existing, &nodes),
         Action::Save { file: None, existing, kept: backup, nodes } => backup.run(existing, nodes),
@@ -79,10 +80,10 @@ pub fn run(args: Args) -> Result<(), String> {
 }
 
 /// Creates the data directory of a founding member from a snapshot.
-pub fn restore(file: &Path, config: &config::Config) -> Result<ClusterId, String> {
+pub fn restore(file: &Path, config: &config::Config) -> Result<ClusterId> {
     let memory_limit = config.memory_limit.unwrap_or_else(runtime::budget::default) / 2;
     let (mut standalone, verified, machine, _) = standalone::read(file, memory_limit)?;
     let max_boot = machine.core().max_boot_count();
     drop(machine);
-    runtime::format_from_snapshot(config, &verified, max_boot, &mut standalone).map_err(|e| e.to_string())
+    Ok(runtime::format_from_snapshot(config, &verified, max_boot, &mut standalone)?)
 }

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::tools::nodes::AdminTargets;
@@ -19,7 +20,7 @@ pub struct Args {
 /// The exit status for a cluster that works but has warnings.
 const EXIT_WARNING: u8 = 3;
 
-pub fn run(mut args: Args) -> Result<ExitCode, String> {
+pub fn run(mut args: Args) -> Result<ExitCode> {
     let cluster = args.nodes.overview()?;
     if args.json {
         println!("{:#}", to_json(&cluster));

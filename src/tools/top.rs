@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -32,24 +33,23 @@ pub struct Args {
 /// How often the loop checks for a stop signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(mut args: Args) -> Result<(), String> {
+pub fn run(mut args: Args) -> Result<()> {
     if args.once {
-        return print_overview(&args.nodes.overview()?, args.json).map_err(|error| error.to_string());
+        return Ok(print_overview(&args.nodes.overview()?, args.json)?);
     }
     let stop_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, stop_requested.clone()).map_err(|error| error.to_string())?;
+        signal_hook::flag::register(signal, stop_requested.clone())?;
     }
-    let screen = (io::stdout().is_terminal() && !args.json).then(Screen::open).transpose();
-    let screen = screen.map_err(|error| error.to_string())?;
+    let screen = (io::stdout().is_terminal() && !args.json).then(Screen::open).transpose()?;
     while !stop_requested.load(Ordering::Relaxed) {
         let started_at = Instant::now();
         let overview = args.nodes.overview();
         let result = match (&screen, &overview) {
             (Some(screen), Ok(cluster)) => screen.draw(&render(cluster)),
-            (Some(screen), Err(error)) => screen.draw(&format!("No node responds; retrying.\n\n{error}\n")),
+            (Some(screen), Err(error)) => screen.draw(&format!("No node responds; retrying.\n\n{error:#}\n")),
             (None, Ok(cluster)) => print_overview(cluster, args.json),
-            (None, Err(error)) => writeln!(io::stderr(), "quorate: {error}; retrying"),
+            (None, Err(error)) => writeln!(io::stderr(), "quorate: {error:#}; retrying"),
         };
         if result.is_err() {
             return Ok(()); // The output has been closed.

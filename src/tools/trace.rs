@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context, Result, bail};
 use quorate_base::date;
 use serde_json::Value;
 
@@ -27,14 +28,14 @@ pub struct Args {
     json: bool,
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
+pub fn run(args: &Args) -> Result<()> {
     let selector = match &args.at {
         None if args.last => "last".to_owned(),
         None => "slowest".to_owned(),
         Some(time) => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
             let minute = parse_minute(time, now);
-            format!("minute-{}", minute.ok_or_else(|| format!("--at {time}: not a time such as 14:03"))?)
+            format!("minute-{}", minute.with_context(|| format!("--at {time}: not a time such as 14:03"))?)
         }
     };
     let mut failures = Vec::new();
@@ -42,14 +43,14 @@ pub fn run(args: &Args) -> Result<(), String> {
         let (code, body) = match http::request(&endpoint, "GET", &format!("/trace?of={selector}"), REQUEST_TIMEOUT) {
             Ok(response) => response,
             Err(error) => {
-                failures.push(unreachable_error(endpoint.address, &error));
+                failures.push(unreachable_error(endpoint.address, &error).to_string());
                 continue;
             }
         };
         let response: Value = serde_json::from_str(&body).unwrap_or_default();
         if code != 200 {
             let error = response["error"].as_str().unwrap_or(body.trim());
-            return Err(format!("{}: {error}", endpoint.address));
+            bail!("{}: {error}", endpoint.address);
         }
         match response["batches"].as_array() {
             _ if args.json => println!("{response:#}"),
@@ -58,7 +59,7 @@ pub fn run(args: &Args) -> Result<(), String> {
         }
         return Ok(());
     }
-    Err(failures.join("\n"))
+    bail!(failures.join("\n"))
 }
 
 /// Parses `HH:MM` (today) or `YYYY-MM-DDTHH:MM` into minutes since the Unix epoch.

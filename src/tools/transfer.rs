@@ -1,5 +1,7 @@
 //! `quorate transfer`: transfers leadership to another node, for example before maintenance.
 
+use anyhow::{Context, Result, bail};
+
 use crate::tools::nodes::{AdminTargets, NodeStatus};
 
 #[derive(clap::Args)]
@@ -11,7 +13,7 @@ pub struct Args {
     nodes: AdminTargets,
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
+pub fn run(args: &Args) -> Result<()> {
     let old_leader = args.nodes.leader()?;
     let old_id = old_leader.number("node");
     if args.id.map(u64::from) == old_id {
@@ -30,11 +32,11 @@ pub fn run(args: &Args) -> Result<(), String> {
     let (new_leader, epoch) = status
         .iter()
         .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))
-        .ok_or("the new leader is gone again; see `quorate status`")?;
+        .context("the new leader is gone again; see `quorate status`")?;
     println!("node {new_leader} leads, epoch {epoch}");
     match args.id {
         Some(id) if u64::from(id) != new_leader => {
-            Err(format!("node {id} was requested, but node {new_leader} was elected"))
+            bail!("node {id} was requested, but node {new_leader} was elected")
         }
         _ => Ok(()),
     }

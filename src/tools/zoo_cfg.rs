@@ -12,6 +12,7 @@ mod ensemble;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow};
 use ensemble::Ensemble;
 use quorate_doors::native;
 use quorate_doors::zk::LocalSessionMode;
@@ -19,6 +20,7 @@ use quorate_realms::tree::servers::ServerSpec;
 use quorate_runtime::config::{self, ClientAuth, Config};
 use quorate_tls as tls;
 
+use crate::tools::error::Hint;
 use crate::tools::serve;
 
 /// Keys that are ignored silently, because this server manages election timing, file sizes and purging automatically.
@@ -62,7 +64,7 @@ pub fn load_config(
     file: Option<&Path>,
     flags: config::Args,
     is_bootstrap: bool,
-) -> Result<(Config, Vec<String>), String> {
+) -> Result<(Config, Vec<String>)> {
     let Some(zoo_cfg) = zoo_cfg else {
         return serve::load_config(file, flags, config::Args::default()).map(|config| (config, Vec::new()));
     };
@@ -76,7 +78,7 @@ pub fn load_config(
     }
     // Several servers may run on one host, and `zoo.cfg` need not assign native or admin ports. A conflict on those default ports
     // is therefore not an error.
-    let defaults = config::Args::default().check(1).map_err(|error| error.to_string())?;
+    let defaults = config::Args::default().check(1)?;
     let native =
         defaults.listen.iter().filter(|(listener, _)| *listener == native::LISTENER).map(|(_, address)| *address);
     config.optional_listeners = native.chain(defaults.admin).collect();
@@ -89,18 +91,19 @@ struct Environment<'a> {
     resolve: &'a dyn Fn(&str, u16) -> Option<SocketAddr>,
 }
 
-fn read(file: &Path) -> Result<ZooConfig, String> {
-    let with_path = |error: String| format!("{}: {error}", file.display());
-    let text = std::fs::read_to_string(file).map_err(|e| with_path(format!("cannot be read: {e}; check --zoo-cfg")))?;
+fn read(file: &Path) -> Result<ZooConfig> {
+    let text = std::fs::read_to_string(file)
+        .with_context(|| format!("cannot read {}", file.display()))
+        .hint("check --zoo-cfg")?;
     let environment = Environment { read: &|path| std::fs::read_to_string(path).ok(), resolve: &resolve };
-    parse(&text, &environment).map_err(with_path)
+    parse(&text, &environment).with_context(|| file.display().to_string())
 }
 
 fn resolve(host: &str, port: u16) -> Option<SocketAddr> {
     (host.trim_start_matches('[').trim_end_matches(']'), port).to_socket_addrs().ok()?.next()
 }
 
-fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String> {
+fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     let resolve = environment.resolve;
     // Like ZooKeeper, this allows ports without TLS.
     let mut args = config::Args { plaintext: Some(true), ..config::Args::default() };
@@ -117,13 +120,13 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
     let dynamic = match text.lines().filter_map(parse_property).find(|(key, _)| *key == "dynamicConfigFile") {
         None => String::new(),
         Some((key, file)) => {
-            (environment.read)(Path::new(file)).ok_or_else(|| format!("{key}: {file} cannot be read"))?
+            (environment.read)(Path::new(file)).with_context(|| format!("{key}: {file} cannot be read"))?
         }
     };
     for (key, value) in text.lines().chain(dynamic.lines()).filter_map(parse_property) {
         // The file may have Java properties with or without this prefix.
         let key = key.strip_prefix("zookeeper.").unwrap_or(key);
-        let number = || value.parse::<u32>().map_err(|_| format!("{key}: {value:?} is not a number"));
+        let number = || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
         match key {
             "dataDir" => args.data = Some(PathBuf::from(value)),
             "clientPort" => client_port = Some(number()? as u16),
@@ -166,7 +169,9 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             _ if key.starts_with("ssl.") && key.ends_with("Store.type") && value.eq_ignore_ascii_case("pem") => {}
             "admin.serverPort" => admin_port = Some(number()? as u16),
             "admin.serverAddress" => admin_address = value.to_string(),
-            _ if key.starts_with("server.") => servers.push(ServerSpec::parse(key, value)?),
+            _ if key.starts_with("server.") => {
+                servers.push(ServerSpec::parse(key, value).map_err(|error| anyhow!(error))?)
+            }
             "dynamicConfigFile" => {}
             "quorumListenOnAllIPs" => listen_on_all = value == "true",
             "enforce.auth.enabled" => enforces_auth = value == "true",
@@ -198,7 +203,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
     zk.zk_timeout_ms = Some(vec![min_timeout.unwrap_or(2 * tick), max_timeout.unwrap_or(20 * tick)]);
     if let Some(dir) = &args.data {
         if let Some(id) = (environment.read)(&dir.join("myid")) {
-            let id = id.trim().parse().map_err(|_| format!("{}/myid holds no id from 1 to 255", dir.display()))?;
+            let id = id.trim().parse().map_err(|_| anyhow!("{}/myid holds no id from 1 to 255", dir.display()))?;
             args.node = Some(id);
         }
         // Use a subdirectory, to stay separate from ZooKeeper's own data.
@@ -206,7 +211,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
     }
     let mut ensemble = None;
     if servers.len() > 1 {
-        let my_id = args.node.ok_or("there are server.N lines, but no myid in dataDir to identify this server")?;
+        let my_id = args.node.context("there are server.N lines, but no myid in dataDir to identify this server")?;
         let own_server = servers.iter().find(|server| server.id.0 == my_id);
         if let (None, Some((host, port))) = (client_port, own_server.and_then(|own_server| own_server.client.clone())) {
             (client_port, client_address) = (Some(port), host);
@@ -217,16 +222,16 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig, String>
             Some(Ensemble { requires_tls, quorum_tls, ..Ensemble::new(servers, my_id, listen_on_all, environment)? });
     }
     if let Some(port) = client_port {
-        let address = resolve(&client_address, port).ok_or_else(|| format!("clientPortAddress: {client_address}"))?;
+        let address = resolve(&client_address, port).with_context(|| format!("clientPortAddress: {client_address}"))?;
         zk.zk = Some(config::Listen::At(address));
     }
     if let Some(port) = secure_port {
         let address =
-            resolve(&secure_address, port).ok_or_else(|| format!("secureClientPortAddress: {secure_address}"))?;
+            resolve(&secure_address, port).with_context(|| format!("secureClientPortAddress: {secure_address}"))?;
         zk.zk_tls = Some(address);
     }
     if let Some(port) = admin_port {
-        let address = resolve(&admin_address, port).ok_or_else(|| format!("admin.serverAddress: {admin_address}"))?;
+        let address = resolve(&admin_address, port).with_context(|| format!("admin.serverAddress: {admin_address}"))?;
         args.admin = Some(address);
     }
     Ok(ZooConfig { args, ensemble, has_sasl, warnings })

@@ -19,10 +19,7 @@ pub fn run_if_node() -> Option<ExitCode> {
     if !["dev", "serve", "format", "snapshot"].contains(&subcommand.as_str()) {
         return None;
     }
-    Some(quorate::tools::run(clap::Parser::parse()).unwrap_or_else(|(status, error)| {
-        eprintln!("quorate: {error}");
-        status
-    }))
+    Some(quorate::tools::run(clap::Parser::parse()).unwrap_or_else(quorate::tools::report_failure))
 }
 
 /// A running three-node cluster. Dropping it stops the nodes.

@@ -30,6 +30,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 pub use config::AgentConfig;
 use quorate_doors::consul::local::Registry;
 use quorate_doors::consul::secrets::SharedToken;
@@ -40,6 +41,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use self::cache::Cache;
 use self::connections::{Connection, Connections};
 use self::servers::ServerPool;
+use crate::tools::error::Hint;
 use crate::tools::private_file;
 
 const STACK_BYTES: usize = 512 << 10;
@@ -51,7 +53,7 @@ const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
 const REGISTRY_FILE: &str = "registrations.json";
 
-type ReloadFn = Box<dyn Fn() -> Result<AgentConfig, String> + Send + Sync>;
+type ReloadFn = Box<dyn Fn() -> Result<AgentConfig> + Send + Sync>;
 
 struct Agent {
     /// The configuration at startup. A reload updates only `meta`, the tokens and `registry`.
@@ -99,8 +101,8 @@ fn spawn_limited(running: &Arc<()>, work: impl FnOnce() + Send + 'static) {
 }
 
 /// Atomically and durably replaces a file, with mode 0600.
-fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), String> {
-    let write = || {
+fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
+    let write = || -> std::io::Result<()> {
         let temp_path = path.with_extension("new");
         let mut file = private_file::create(&temp_path)?;
         file.write_all(bytes)?;
@@ -108,11 +110,11 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), String> {
         std::fs::rename(temp_path, path)?;
         std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
     };
-    write().map_err(|error: std::io::Error| format!("cannot write {}: {error}; check data_dir", path.display()))
+    write().map_err(|error| anyhow!("cannot write {}: {error}; check data_dir", path.display()))
 }
 
 /// Reads the node id from Consul's `node-id` file, or generates and saves a random id.
-fn load_node_id(data_dir: &Path) -> Result<String, String> {
+fn load_node_id(data_dir: &Path) -> Result<String> {
     let path = data_dir.join("node-id");
     if let Some(id) = std::fs::read_to_string(&path).ok().filter(|id| !id.trim().is_empty()) {
         return Ok(id.trim().into());
@@ -123,26 +125,25 @@ fn load_node_id(data_dir: &Path) -> Result<String, String> {
     write_atomically(&path, id.as_bytes()).map(|()| id)
 }
 
-pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<(), String> {
-    let mut signals =
-        signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(|error| error.to_string())?;
+pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
+    let mut signals = signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM])?;
     crate::tools::serve::raise_file_limit();
     let data_dir = config.data_dir.display();
     let directory = std::fs::create_dir_all(&config.data_dir).and_then(|()| std::fs::File::open(&config.data_dir));
-    let directory = directory.map_err(|error| format!("cannot open {data_dir}: {error}; check data_dir"))?;
-    directory.try_lock().map_err(|_| format!("another agent is using {data_dir}; stop it, or change data_dir"))?;
+    let directory = directory.map_err(|error| anyhow!("cannot open {data_dir}: {error}; check data_dir"))?;
+    directory.try_lock().map_err(|_| anyhow!("another agent is using {data_dir}; stop it, or change data_dir"))?;
     let path = config.data_dir.join(REGISTRY_FILE);
     let registry = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
-        result => {
-            result.map_err(|error| error.to_string()).and_then(|bytes| Registry::load(&bytes, config.allows_scripts))
-        }
+        Err(error) => Err(anyhow!(error)),
+        Ok(bytes) => Registry::load(&bytes, config.allows_scripts).map_err(|error| anyhow!(error)),
     };
-    let mut registry =
-        registry.map_err(|error| format!("{}: {error}; remove the file to start without it", path.display()))?;
+    let mut registry = registry
+        .with_context(|| format!("cannot read {}", path.display()))
+        .hint("remove the file to start without it")?;
     registry.replace_files(std::mem::take(&mut config.definitions));
     let listen_error =
-        |address| move |error| format!("cannot listen at {address}: {error}; check client_addr and ports");
+        |address| move |error| anyhow!("cannot listen at {address}: {error}; check client_addr and ports");
     let http = config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
     let dns_sockets = config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
     let agent = Arc::new(Agent {
@@ -180,7 +181,7 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<(), Strin
     for signal in signals.forever() {
         match signal {
             SIGHUP => {
-                agent.reload().unwrap_or_else(|error| tracing::error!("the configuration stays as it was: {error}"))
+                agent.reload().unwrap_or_else(|error| tracing::error!("the configuration stays as it was: {error:#}"))
             }
             SIGINT if !agent.config.leaves_on_interrupt => break,
             SIGTERM if !agent.config.leaves_on_terminate => break,
@@ -221,7 +222,7 @@ impl Agent {
         lock(&self.meta).clone_from(&config.meta);
     }
 
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<()> {
         let config = (self.reload_config)()?;
         self.apply_config(&config);
         let change_lock = lock(&self.change_lock);
@@ -232,7 +233,7 @@ impl Agent {
     }
 
     /// Writes the registry to disk. The caller must hold `change_lock`.
-    fn save(&self) -> Result<(), String> {
+    fn save(&self) -> Result<()> {
         let bytes = lock(&self.registry).save();
         write_atomically(&self.config.data_dir.join(REGISTRY_FILE), &bytes)
     }

@@ -1,10 +1,11 @@
 //! The table of Consul's configuration keys, with the path, the flag and the effect of each.
 
+use anyhow::Result;
 use serde_json::Value;
 
 use super::settings::{Settings, append_list, set_bool, set_number, set_port, set_string};
 
-pub type Setter = fn(&mut Settings, &Value) -> Result<(), String>;
+pub type Setter = fn(&mut Settings, &Value) -> Result<()>;
 
 pub enum Effect {
     Set(Setter),

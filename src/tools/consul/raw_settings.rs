@@ -3,18 +3,17 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use quorate_wire::hcl;
 use serde_json::{Map, Value};
 
 use super::keys::{self, Effect, Key};
 use super::settings::Settings;
 
-/// The reason to exit without starting the agent.
-#[derive(Debug, PartialEq, Eq)]
-pub enum EarlyExit {
-    Help,
-    Invalid(String),
-}
+/// The flags include `-help`, so the agent does not start.
+#[derive(Debug, thiserror::Error)]
+#[error("the flags include -help")]
+pub struct HelpRequested;
 
 /// The keys and values that were read, in order. Later entries take precedence.
 #[derive(Default)]
@@ -23,31 +22,31 @@ pub struct RawSettings {
     unknown_keys: Vec<String>,
 }
 
-pub fn read(args: &[String]) -> Result<RawSettings, EarlyExit> {
+pub fn read(args: &[String]) -> Result<RawSettings> {
     let (mut raw, mut flags, mut args) = (RawSettings::default(), Vec::new(), args.iter());
-    let invalid = |error: String| EarlyExit::Invalid(error);
+
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
-            return Err(invalid(format!("{arg:?} is not a flag; `quorate consul agent -help` lists them")));
+            bail!("{arg:?} is not a flag; `quorate consul agent -help` lists them");
         };
         let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
         if matches!(name, "help" | "h") {
-            return Err(EarlyExit::Help);
+            bail!(HelpRequested);
         }
         let key = keys::find_by_flag(name);
         let is_config_flag = matches!(name, "config-file" | "config-dir" | "config-format");
         if key.is_none() && !is_config_flag {
-            return Err(invalid(format!("-{name} is not known; `quorate consul agent -help` lists the flags")));
+            bail!("-{name} is not known; `quorate consul agent -help` lists the flags");
         }
         let value = match value {
             Some(value) => value,
             None if key.is_some_and(|key| key.is_switch) => "true".into(),
-            None => args.next().cloned().ok_or_else(|| invalid(format!("-{name} needs a value")))?,
+            None => args.next().cloned().with_context(|| format!("-{name} needs a value"))?,
         };
         match key {
             Some(key) => flags.push((key, Value::from(value))),
             None if name == "config-format" => {}
-            None => config_files(Path::new(&value)).and_then(|paths| raw.read_files(&paths)).map_err(invalid)?,
+            None => raw.read_files(&config_files(Path::new(&value))?)?,
         }
     }
     raw.values.extend(flags);
@@ -55,11 +54,11 @@ pub fn read(args: &[String]) -> Result<RawSettings, EarlyExit> {
 }
 
 /// Returns the file, or the files of a directory in the order of their names.
-fn config_files(path: &Path) -> Result<Vec<PathBuf>, String> {
+fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.into()]);
     }
-    let entries = std::fs::read_dir(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let entries = std::fs::read_dir(path).with_context(|| path.display().to_string())?;
     let is_config_file =
         |path: &PathBuf| path.extension().is_some_and(|extension| extension == "hcl" || extension == "json");
     let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config_file).collect();
@@ -68,11 +67,11 @@ fn config_files(path: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 impl RawSettings {
-    fn read_files(&mut self, files: &[PathBuf]) -> Result<(), String> {
+    fn read_files(&mut self, files: &[PathBuf]) -> Result<()> {
         for file in files {
-            let file_error = |error: String| format!("{}: {error}", file.display());
-            let text = std::fs::read_to_string(file).map_err(|error| file_error(error.to_string()))?;
-            self.add(&hcl::parse(&text).map_err(|error| file_error(error.to_string()))?, "");
+            let context = || format!("cannot read {}", file.display());
+            let text = std::fs::read_to_string(file).with_context(context)?;
+            self.add(&hcl::parse(&text).with_context(context)?, "");
         }
         Ok(())
     }
@@ -98,18 +97,18 @@ impl RawSettings {
     }
 
     /// Applies the values to `settings`. Returns warnings for unsupported and unknown keys.
-    pub fn apply(self, settings: &mut Settings) -> Result<Vec<String>, String> {
+    pub fn apply(self, settings: &mut Settings) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         for (key, value) in self.values {
             let name = if key.path.is_empty() { key.flag } else { key.path };
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let is_default = text == key.default || text == "-1";
             match key.effect {
-                Effect::Set(setter) => setter(settings, &value).map_err(|error| format!("{name}: {error}"))?,
+                Effect::Set(setter) => setter(settings, &value).with_context(|| format!("{name}"))?,
                 Effect::Unsupported(hint) if !is_default => {
                     warnings.push(format!("{name} has no effect: {hint}"));
                 }
-                Effect::Rejected(hint) if !is_default => return Err(format!("{name} is refused: {hint}")),
+                Effect::Rejected(hint) if !is_default => bail!("{name} is refused: {hint}"),
                 _ => {}
             }
         }

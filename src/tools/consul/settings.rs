@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::keys::{Listen, default_conns_per_address};
 use quorate_base::parse_duration;
@@ -114,74 +115,73 @@ impl Default for Settings {
     }
 }
 
-type SetResult = Result<(), String>;
-
-pub fn set_string(value: &Value, target: &mut String) -> SetResult {
-    *target = value.as_str().ok_or("is not a string")?.into();
+pub fn set_string(value: &Value, target: &mut String) -> Result<()> {
+    *target = value.as_str().context("is not a string")?.into();
     Ok(())
 }
 
-pub fn set_bool(value: &Value, target: &mut bool) -> SetResult {
+pub fn set_bool(value: &Value, target: &mut bool) -> Result<()> {
     let raw = value.as_bool().or_else(|| value.as_str()?.parse().ok());
-    *target = raw.ok_or("is neither true nor false")?;
+    *target = raw.context("is neither true nor false")?;
     Ok(())
 }
 
-pub fn set_number(value: &Value, target: &mut i64) -> SetResult {
+pub fn set_number(value: &Value, target: &mut i64) -> Result<()> {
     let raw = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    *target = raw.ok_or("is not a number")?;
+    *target = raw.context("is not a number")?;
     Ok(())
 }
 
-pub fn set_port(value: &Value, target: &mut i64) -> SetResult {
+pub fn set_port(value: &Value, target: &mut i64) -> Result<()> {
     set_number(value, target)?;
-    if *target <= i64::from(u16::MAX) { Ok(()) } else { Err("is not a port".into()) }
+    if *target <= i64::from(u16::MAX) { Ok(()) } else { bail!("is not a port") }
 }
 
 /// Appends a string or a list of strings to `target`, splitting each string at commas.
-pub fn append_list(value: &Value, target: &mut Vec<String>) -> SetResult {
+pub fn append_list(value: &Value, target: &mut Vec<String>) -> Result<()> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     for item in items {
-        let item = item.as_str().ok_or("is not a list of strings")?;
+        let item = item.as_str().context("is not a list of strings")?;
         target.extend(item.split(',').map(|item| item.trim().to_owned()));
     }
     Ok(())
 }
 
-fn parse_seconds(value: &Value) -> Result<u32, String> {
-    let duration = parse_duration(value.as_str().ok_or("is not a duration, such as 10s")?)?;
+fn parse_seconds(value: &Value) -> Result<u32> {
+    let duration =
+        parse_duration(value.as_str().context("is not a duration, such as 10s")?).map_err(|error| anyhow!(error))?;
     Ok((duration.0 / 1_000_000_000) as u32)
 }
 
 impl Settings {
-    pub fn set_node_ttl(&mut self, value: &Value) -> SetResult {
+    pub fn set_node_ttl(&mut self, value: &Value) -> Result<()> {
         self.node_ttl = Some(parse_seconds(value)?);
         Ok(())
     }
 
-    pub fn set_service_ttl(&mut self, value: &Value) -> SetResult {
-        for (name, ttl) in value.as_object().ok_or("is not an object")? {
+    pub fn set_service_ttl(&mut self, value: &Value) -> Result<()> {
+        for (name, ttl) in value.as_object().context("is not an object")? {
             self.service_ttls.push(format!("{name}={}", parse_seconds(ttl)?));
         }
         Ok(())
     }
 
-    pub fn set_node_id(&mut self, value: &Value) -> SetResult {
-        let id = value.as_str().ok_or("is not a string")?.to_ascii_lowercase();
+    pub fn set_node_id(&mut self, value: &Value) -> Result<()> {
+        let id = value.as_str().context("is not a string")?.to_ascii_lowercase();
         let is_uuid =
             id.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
         self.id = is_uuid.then_some(id);
-        if is_uuid || value == "" { Ok(()) } else { Err("is not a UUID".into()) }
+        if is_uuid || value == "" { Ok(()) } else { bail!("is not a UUID") }
     }
 
     /// Adds node metadata, given as an object or as `KEY:VALUE` from the command line.
-    pub fn set_node_meta(&mut self, value: &Value) -> SetResult {
+    pub fn set_node_meta(&mut self, value: &Value) -> Result<()> {
         if let Some(pair) = value.as_str() {
             let (key, value) = pair.split_once(':').unwrap_or((pair, ""));
             self.meta.insert(key.into(), value.into());
             return Ok(());
         }
-        for (key, value) in value.as_object().ok_or("is not an object")? {
+        for (key, value) in value.as_object().context("is not an object")? {
             self.meta.insert(key.clone(), value.as_str().map_or_else(|| value.to_string(), Into::into).into());
         }
         Ok(())
@@ -189,7 +189,7 @@ impl Settings {
 
     /// Adds the servers of other datacenters, given as an object with the addresses for each name or as `NAME=ADDRESS,...` from
     /// the command line.
-    pub fn add_datacenters(&mut self, value: &Value) -> SetResult {
+    pub fn add_datacenters(&mut self, value: &Value) -> Result<()> {
         let Some(items) = value.as_object() else { return append_list(value, &mut self.datacenters) };
         for (name, addresses) in items {
             let mut parsed = Vec::new();
@@ -204,16 +204,16 @@ impl Settings {
     }
 
     /// Sets a `verify_incoming` key that covers both HTTPS clients and connections between servers.
-    pub fn set_verify_incoming(&mut self, name: &'static str, value: &Value) -> SetResult {
+    pub fn set_verify_incoming(&mut self, name: &'static str, value: &Value) -> Result<()> {
         self.tls.defaults.set_verify_incoming(value)?;
         self.tls.require_server_tls(name, value)
     }
 
     /// Adds one service or check, or a list of them.
-    pub fn add_definitions(&mut self, value: &Value, is_service: bool) -> SetResult {
+    pub fn add_definitions(&mut self, value: &Value, is_service: bool) -> Result<()> {
         let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         for body in items {
-            let token = body.as_object().ok_or("is not an object")?.get("token").and_then(Value::as_str);
+            let token = body.as_object().context("is not an object")?.get("token").and_then(Value::as_str);
             let path = if is_service { "/v1/agent/service/register" } else { "/v1/agent/check/register" };
             self.definitions.push(Definition { path, token: token.unwrap_or_default().into(), body: body.clone() });
         }
@@ -222,19 +222,19 @@ impl Settings {
 
     /// Returns the listen address for `port`. A non-empty `address` overrides `client_addr`. A port of 0 or less disables the
     /// listener.
-    pub fn listen_address(&self, address: &str, port: i64) -> Result<Listen, String> {
+    pub fn listen_address(&self, address: &str, port: i64) -> Result<Listen> {
         if port <= 0 {
             return Ok(Listen::Off);
         }
         let raw = if address.is_empty() { &self.client_addr } else { address };
         let first = raw.split_whitespace().next().unwrap_or_default();
         let ip = first.parse::<IpAddr>();
-        let ip = ip.map_err(|_| format!("client_addr: {raw:?} is not an IP address; templates are not supported"))?;
+        let ip = ip.map_err(|_| anyhow!("client_addr: {raw:?} is not an IP address; templates are not supported"))?;
         Ok(Listen::At(SocketAddr::new(ip, port as u16)))
     }
 
     /// The id of this server among the members, found by its address.
-    fn local_member_id(&self) -> Result<u8, String> {
+    fn local_member_id(&self) -> Result<u8> {
         let own_host = if self.advertise_addr.is_empty() { &self.bind_addr } else { &self.advertise_addr };
         let is_own = |member: &&String| {
             let host = member.split_once('=').and_then(|(_, address)| address.rsplit_once(':'));
@@ -245,11 +245,8 @@ impl Settings {
             (Some(member), None) => member.split('=').next().and_then(|id| id.parse().ok()),
             _ => None,
         }
-        .ok_or_else(|| {
-            "-members: cannot tell which member this server is; pass its address as -advertise or -bind, or set `node` in \
-             -quorate-config"
-                .into()
-        })
+        .context("-members: cannot tell which member this server is; pass its address as -advertise or -bind, or set `node` in \
+             -quorate-config")
     }
 }
 
@@ -266,14 +263,14 @@ pub struct StartupPlan {
 
 impl Settings {
     /// Converts the settings and validates them as `quorate serve` does. `extra_args` holds the settings from `-quorate-config`.
-    pub fn into_plan(mut self, extra_args: config::Args, cores: usize) -> Result<StartupPlan, String> {
+    pub fn into_plan(mut self, extra_args: config::Args, cores: usize) -> Result<StartupPlan> {
         let is_ephemeral = self.data_dir.is_empty() && self.is_dev;
         if is_ephemeral {
             let name = format!("quorate-consul-{:016x}", quorate_runtime::random());
             self.data_dir = std::env::temp_dir().join(name).display().to_string();
         }
         if self.data_dir.is_empty() {
-            return Err("data_dir cannot be empty".into());
+            bail!("data_dir cannot be empty");
         }
         let mut args = config::Args::default();
         if !self.members.is_empty() {
@@ -283,19 +280,19 @@ impl Settings {
             args.cluster = Some(format!("{:032x}", hash128(self.members.join("\n").as_bytes()).max(1)));
             args.members = Some(std::mem::take(&mut self.members));
         } else if self.bootstrap_expect > 1 {
-            return Err(format!(
+            bail!(
                 "bootstrap_expect is {}, and servers do not find each other by gossip here: name all of them on each, with \
                  -members 1=ADDRESS:8300,2=ADDRESS:8300 and so on",
                 self.bootstrap_expect
-            ));
+            );
         }
         let has_own_tls = extra_args.tls_cert.is_some();
         if let Some(key) = self.tls.server_tls_setting.filter(|_| args.members.is_some() && !has_own_tls) {
-            return Err(format!(
+            bail!(
                 "{key} is refused: it would not encrypt the traffic between servers. Issue each server a certificate with the \
                  name node-ID.quorate, and name it in -quorate-config (tls-cert, tls-key, tls-ca); or remove this key, and \
                  authenticate the servers with -peer-secret"
-            ));
+            );
         }
         let socket = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0).map(PathBuf::from);
         let http = if socket.is_some() { Listen::Off } else { self.listen_address(&self.http_addr, self.http_port)? };
@@ -313,9 +310,7 @@ impl Settings {
             _ => None,
         };
         if http == Listen::Off && socket.is_none() && !self.definitions.is_empty() {
-            return Err(
-                "ports.http: this port is needed to register the services and checks of agent files; enable it".into(),
-            );
+            bail!("ports.http: this port is needed to register the services and checks of agent files; enable it");
         }
         if !self.join.is_empty() {
             warnings
@@ -345,7 +340,7 @@ impl Settings {
         let consul = &mut args.doors.consul;
         if self.has_acl {
             consul.consul_acl =
-                Some(self.default_policy.parse().map_err(|error| format!("acl.default_policy: {error}"))?);
+                Some(self.default_policy.parse().map_err(|error| anyhow!("acl.default_policy: {error}"))?);
         }
         let dns_args = &mut args.doors.consul_dns;
         dns_args.consul_dns = Some(dns);
@@ -359,7 +354,7 @@ impl Settings {
         let mut defaults = config::Args::default();
         defaults.doors.zk.zk = Some(Listen::Off);
         defaults.doors.consul.consul_loopback_checks = Some(self.is_dev);
-        let mut config = args.or(extra_args).or(defaults).check(cores).map_err(|error| error.to_string())?;
+        let mut config = args.or(extra_args).or(defaults).check(cores)?;
         // Disable the listeners that were not requested, so that several servers can run on one host without port conflicts.
         config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
         config.admin = config.admin.filter(|_| has_admin);

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result, bail};
 use quorate_tls::TlsOptions;
 use serde_json::Value;
 
@@ -26,7 +27,7 @@ pub struct TlsSettings {
 }
 
 impl TlsSection {
-    pub fn set_verify_incoming(&mut self, value: &Value) -> Result<(), String> {
+    pub fn set_verify_incoming(&mut self, value: &Value) -> Result<()> {
         let mut verify_incoming = false;
         set_bool(value, &mut verify_incoming)?;
         self.verify_incoming = Some(verify_incoming);
@@ -34,20 +35,20 @@ impl TlsSection {
     }
 
     /// Sets the minimum TLS version. A minimum below 1.2 is treated as 1.2.
-    pub fn set_min_version(&mut self, value: &Value) -> Result<(), String> {
+    pub fn set_min_version(&mut self, value: &Value) -> Result<()> {
         let mut version = String::new();
         set_string(value, &mut version)?;
         self.tls13_only = Some(match &*version {
             "TLSv1_3" | "tls13" => true,
             "TLS_AUTO" | "TLSv1_0" | "TLSv1_1" | "TLSv1_2" | "tls10" | "tls11" | "tls12" | "" => false,
-            _ => return Err(format!("{version:?} is not a TLS version, such as TLSv1_3")),
+            _ => bail!("{version:?} is not a TLS version, such as TLSv1_3"),
         });
         Ok(())
     }
 }
 
 impl TlsSettings {
-    pub fn require_server_tls(&mut self, name: &'static str, value: &Value) -> Result<(), String> {
+    pub fn require_server_tls(&mut self, name: &'static str, value: &Value) -> Result<()> {
         let mut is_on = false;
         set_bool(value, &mut is_on)?;
         self.server_tls_setting = self.server_tls_setting.or(is_on.then_some(name));
@@ -64,10 +65,10 @@ impl TlsSettings {
     }
 
     /// The certificate files for HTTPS.
-    pub fn https_options(&self) -> Result<TlsOptions, String> {
+    pub fn https_options(&self) -> Result<TlsOptions> {
         let file = |name, field: fn(&TlsSection) -> &String| {
             let path = [field(&self.https), field(&self.defaults)].into_iter().find(|file| !file.is_empty());
-            path.map(PathBuf::from).ok_or_else(|| format!("ports.https: tls.defaults.{name} is missing"))
+            path.map(PathBuf::from).with_context(|| format!("ports.https: tls.defaults.{name} is missing"))
         };
         let (cert, key) = (file("cert_file", |section| &section.cert)?, file("key_file", |section| &section.key)?);
         let ca = self.verifies_clients().then(|| file("ca_file", |section| &section.ca)).transpose()?;

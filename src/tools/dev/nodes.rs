@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_doors as doors;
 use quorate_runtime as runtime;
 use quorate_runtime::admin::token;
@@ -63,7 +64,7 @@ impl Cluster {
         offset: Option<u16>,
         connections: Option<usize>,
         disk: Option<u64>,
-    ) -> Result<Cluster, String> {
+    ) -> Result<Cluster> {
         let config = |id: u8| dir.join(format!("node-{id}.toml"));
         let existing = (1..=NODES_MAX).take_while(|id| config(*id).exists()).count() as u8;
         // Without configuration files, `bootstrap` runs and deletes any data left by an interrupted attempt. A log file proves
@@ -71,24 +72,24 @@ impl Cluster {
         if existing == 0
             && let Some(log) = (1..=NODES_MAX).map(|id| dir.join(format!("node-{id}.log"))).find(|log| log.exists())
         {
-            return Err(format!(
+            bail!(
                 "{} is missing, but {} shows that nodes have run here; put it back, or pass another --data",
                 config(1).display(),
                 log.display()
-            ));
+            );
         }
         let count = match (existing, requested) {
             (0, requested) => requested.unwrap_or(1),
             (existing, Some(requested)) if requested != existing => {
-                return Err(format!(
+                bail!(
                     "{} holds a cluster of {existing}; pass --nodes {existing}, or another --data for one of {requested}",
                     dir.display()
-                ));
+                );
             }
             (existing, _) => existing,
         };
         if !(1..=NODES_MAX).contains(&count) {
-            return Err(format!("--nodes {count}: from 1 to {NODES_MAX}"));
+            bail!("--nodes {count}: from 1 to {NODES_MAX}");
         }
         let disk = match disk {
             Some(disk) => disk / u64::from(count),
@@ -100,11 +101,12 @@ impl Cluster {
         let spec = |id: u8| {
             let port = |(door, base): (&'static str, u16)| {
                 let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
-                port.map(|port| (door, port)).ok_or_else(|| format!("--port-offset {port_offset}: ports end at 65535"))
+                port.map(|port| (door, port))
+                    .with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
             };
             let doors = listeners().filter(|(door, _)| count > 1 || *door != "peer");
             let first_core = usize::from(id - 1) * cores_per_node;
-            Ok::<_, String>(NodeSpec {
+            anyhow::Ok(NodeSpec {
                 id,
                 ports: doors.map(port).collect::<Result<_, _>>()?,
                 config: config(id),
@@ -127,20 +129,20 @@ impl Cluster {
 
     /// Formats a startup error. `DiskTooSmall` reports the space for one node, so it is scaled to match `--disk`, which covers
     /// all nodes.
-    fn describe_error(&self, error: runtime::StartError) -> String {
+    fn describe_error(&self, error: runtime::StartError) -> anyhow::Error {
         match (error, self.nodes.len() as u64) {
-            (runtime::StartError::DiskTooSmall { available_mib, required_mib, .. }, count @ 2..) => format!(
+            (runtime::StartError::DiskTooSmall { available_mib, required_mib, .. }, count @ 2..) => anyhow!(
                 "each of the {count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
                  on a file system with that much free space",
                 required_mib * count
             ),
-            (error, _) => error.to_string(),
+            (error, _) => error.into(),
         }
     }
 
     /// Bootstraps a new cluster by formatting the data directories and writing the configurations. The first node's configuration
     /// is written last and marks completion, so an interrupted bootstrap starts over.
-    fn bootstrap(&self, dir: &Path) -> Result<(), String> {
+    fn bootstrap(&self, dir: &Path) -> Result<()> {
         let cluster = format!("{:016x}{:016x}", runtime::random(), runtime::random());
         let members: Vec<String> = self
             .nodes
@@ -174,9 +176,9 @@ impl Cluster {
             // same address.
             text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
             let _ = std::fs::remove_dir_all(&data_dir);
-            let args = config::Args::from_toml(&text).map_err(|e| e.to_string())?;
+            let args = config::Args::from_toml(&text)?;
             let args = config::Args { disk: Some(config::Size(node.disk)), ..args };
-            let node_config = args.check(1).map_err(|e| e.to_string())?;
+            let node_config = args.check(1)?;
             runtime::format(&node_config, false).map_err(|e| self.describe_error(e))?;
             std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
         }
@@ -185,7 +187,7 @@ impl Cluster {
 
     /// Reads the ports from the nodes' configurations. An existing cluster must keep its ports, because its log records the
     /// members' addresses.
-    fn load_ports(&mut self, dir: &Path, offset: Option<u16>) -> Result<(), String> {
+    fn load_ports(&mut self, dir: &Path, offset: Option<u16>) -> Result<()> {
         for node in &mut self.nodes {
             let node_config = serve::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
             // A cluster created by an older release may have fewer doors.
@@ -201,12 +203,12 @@ impl Cluster {
                         .find(|(listener, _)| runtime::door_name(*listener) == *door)
                         .map(|(_, address)| *address),
                 };
-                let existing = existing.ok_or_else(|| format!("{}: no {door} port", node.config.display()))?.port();
+                let existing = existing.with_context(|| format!("{}: no {door} port", node.config.display()))?.port();
                 if offset.is_some() && existing != *port {
-                    return Err(format!(
+                    bail!(
                         "{} holds a cluster whose {door} port is {existing}; leave out --port-offset, or pass another --data",
                         dir.display()
-                    ));
+                    );
                 }
                 *port = existing;
             }
@@ -229,7 +231,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn start(spec: &NodeSpec, program: &str) -> Result<Node, String> {
+    pub fn start(spec: &NodeSpec, program: &str) -> Result<Node> {
         let log = OpenOptions::new().create(true).append(true).open(&spec.log);
         let log = log.map_err(|e| path_error(&spec.log, e))?;
         let copy = |log: &File| log.try_clone().map_err(|e| path_error(&spec.log, e));
@@ -272,7 +274,7 @@ impl Node {
                 Ok(())
             });
         }
-        let child = command.spawn().map_err(|e| format!("node {} does not start from {program}: {e}", spec.id))?;
+        let child = command.spawn().with_context(|| format!("node {} does not start from {program}", spec.id))?;
         Ok(Node { spec: spec.clone(), child, has_exited: false })
     }
 

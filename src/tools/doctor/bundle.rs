@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result};
 use quorate_runtime::config::Config;
 use quorate_wire::tar;
 use serde_json::{Value, json};
@@ -21,9 +22,8 @@ pub fn write(
     findings: &Value,
     pages: &[(&str, String)],
     logs: &[PathBuf],
-) -> Result<(), String> {
-    let file_error = |file: &Path, error: std::io::Error| format!("{}: {error}", file.display());
-    let read = |file: &Path| std::fs::read(file).map_err(|error| file_error(file, error));
+) -> Result<()> {
+    let read = |file: &Path| std::fs::read(file).with_context(|| format!("cannot read {}", file.display()));
     let doctor = json!({ "version": env!("CARGO_PKG_VERSION"), "node": config.node.0, "findings": findings });
     let mut entries = vec![("doctor.json".to_owned(), format!("{doctor:#}\n"))];
     let config_file = config_file.map(read).transpose()?.unwrap_or_default();
@@ -48,5 +48,6 @@ pub fn write(
     }
     archive.extend_from_slice(&tar::END_MARKER);
     let file = private_file::create(archive_path);
-    file.and_then(|mut file| file.write_all(&archive)).map_err(|error| file_error(archive_path, error))
+    file.and_then(|mut file| file.write_all(&archive))
+        .with_context(|| format!("cannot write {}", archive_path.display()))
 }

@@ -1,5 +1,6 @@
 //! The table of etcd's flags and the effect of each. `ETCD_` environment variables and the configuration file use the same names.
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::parse_duration;
 
 use crate::tools::etcd::settings::Settings;
@@ -16,7 +17,7 @@ pub enum ValueKind {
 }
 
 pub enum Effect {
-    Set(fn(&mut Settings, &str) -> Result<(), String>),
+    Set(fn(&mut Settings, &str) -> Result<()>),
     /// The flag tunes something that this server manages automatically.
     Ignored,
     /// The flag has no effect and causes a warning with this hint.
@@ -33,11 +34,11 @@ pub struct Flag {
     pub effect: Effect,
 }
 
-const fn setting(name: &'static str, setter: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
+const fn setting(name: &'static str, setter: fn(&mut Settings, &str) -> Result<()>) -> Flag {
     Flag { name, value_kind: ValueKind::Text, default: "", effect: Effect::Set(setter) }
 }
 
-const fn bool_setting(name: &'static str, setter: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
+const fn bool_setting(name: &'static str, setter: fn(&mut Settings, &str) -> Result<()>) -> Flag {
     Flag { name, value_kind: ValueKind::Bool, default: "false", effect: Effect::Set(setter) }
 }
 
@@ -78,7 +79,7 @@ pub const FLAGS: &[Flag] = &[
     ignored("max-wals"),
     ignored_switch("memory-mlock"),
     setting("quota-backend-bytes", |s, v| {
-        let bytes: i64 = v.parse().map_err(|_| "is not a number of bytes".to_owned())?;
+        let bytes: i64 = v.parse().map_err(|_| anyhow!("is not a number of bytes"))?;
         // 0 selects the default. A negative value disables the quota.
         s.quota = if bytes == 0 { s.quota } else { bytes.max(0) as u64 };
         Ok(())
@@ -105,7 +106,7 @@ pub const FLAGS: &[Flag] = &[
         s.is_joining = match v {
             "new" => false,
             "existing" => true,
-            _ => return Err("is neither new nor existing".into()),
+            _ => bail!("is neither new nor existing"),
         };
         Ok(())
     }),
@@ -136,7 +137,7 @@ pub const FLAGS: &[Flag] = &[
         s.keeps_revisions = match v {
             "periodic" => false,
             "revision" => true,
-            _ => return Err("is neither periodic nor revision".into()),
+            _ => bail!("is neither periodic nor revision"),
         };
         Ok(())
     }),
@@ -163,7 +164,7 @@ pub const FLAGS: &[Flag] = &[
     setting("peer-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.peer_tls.allowed_hosts)),
     bool_setting("peer-auto-tls", |s, v| s.set_bool(v, |s| &mut s.peer_tls.auto_tls)),
     setting("self-signed-cert-validity", |s, v| {
-        s.cert_validity_years = v.parse().ok().filter(|years| *years > 0).ok_or("is not a number of years")?;
+        s.cert_validity_years = v.parse().ok().filter(|years| *years > 0).context("is not a number of years")?;
         Ok(())
     }),
     setting("peer-crl-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.crl)),
@@ -174,7 +175,7 @@ pub const FLAGS: &[Flag] = &[
         s.tls13_only = match v {
             "TLS1.2" => false,
             "TLS1.3" => true,
-            _ => return Err("is neither TLS1.2 nor TLS1.3".into()),
+            _ => bail!("is neither TLS1.2 nor TLS1.3"),
         };
         Ok(())
     }),
@@ -193,7 +194,7 @@ pub const FLAGS: &[Flag] = &[
         s.args.log = match v {
             "debug" | "info" | "warn" | "error" => Some(v.to_owned()),
             "panic" | "fatal" => Some("error".to_owned()),
-            _ => return Err("is none of debug, info, warn, error, panic and fatal".into()),
+            _ => bail!("is none of debug, info, warn, error, panic and fatal"),
         };
         Ok(())
     }),
@@ -220,7 +221,7 @@ pub const FLAGS: &[Flag] = &[
         value_kind: ValueKind::Duration,
         default: "",
         effect: Effect::Set(|s, v| {
-            s.progress_interval = Some(parse_duration(v)?);
+            s.progress_interval = Some(parse_duration(v).map_err(|error| anyhow!(error))?);
             Ok(())
         }),
     },

@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow};
 use quorate_runtime::DataDir;
 
 use super::settings::StartupPlan;
@@ -18,7 +19,7 @@ const STAGE_DIRS: [&str; 3] = ["forcing", "forced", "forced-in"];
 /// The subdirectory of the data directory that keeps the old files.
 const BACKUP_DIR: &str = "before-force";
 
-pub fn run(plan: &StartupPlan) -> Result<(), String> {
+pub fn run(plan: &StartupPlan) -> Result<()> {
     let data_dir = &plan.config.data_dir;
     let (backup_dir, new_dir) = (data_dir.join(BACKUP_DIR), data_dir.join(STAGE_DIRS[0]));
     // Apply the flag only once. Otherwise a flag left in a manifest would remove all new members at the next start.
@@ -29,11 +30,11 @@ pub fn run(plan: &StartupPlan) -> Result<(), String> {
         );
         return Ok(());
     }
-    let describe_error = |error: io::Error| format!("--force-new-cluster: {}: {error}", new_dir.display());
+    let context = || format!("--force-new-cluster: cannot prepare {}", new_dir.display());
     if new_dir.exists() {
-        fs::remove_dir_all(&new_dir).map_err(describe_error)?;
+        fs::remove_dir_all(&new_dir).with_context(context)?;
     }
-    fs::create_dir(&new_dir).map_err(describe_error)?;
+    fs::create_dir(&new_dir).with_context(context)?;
     let (file, mut config) = (new_dir.join("state"), plan.config.clone());
     (config.data_dir, config.cluster, config.members) =
         (new_dir.clone(), None, vec![(config.node, plan.own_url.address.clone())]);
@@ -41,7 +42,7 @@ pub fn run(plan: &StartupPlan) -> Result<(), String> {
     let cluster = snapshot::restore(&file, &config)?;
     fs::remove_file(&file)
         .and_then(|()| rename_durably(&new_dir, &data_dir.join(STAGE_DIRS[1])))
-        .map_err(describe_error)?;
+        .with_context(context)?;
     tracing::warn!(
         "this member is now the only one of the new cluster {cluster}. Writes that it had not received are lost. Its old files \
          are in {}",
@@ -51,12 +52,12 @@ pub fn run(plan: &StartupPlan) -> Result<(), String> {
 }
 
 /// Replaces the old files with those of a finished staging directory, if there is one. Safe to repeat after a crash.
-pub fn complete(data_dir: &Path) -> Result<(), String> {
+pub fn complete(data_dir: &Path) -> Result<()> {
     let [_, ready_dir, installing_dir] = STAGE_DIRS.map(|stage| data_dir.join(stage));
     if !ready_dir.exists() && !installing_dir.exists() {
         return Ok(());
     }
-    let _lock = DataDir::open(data_dir).map_err(|error| error.to_string())?;
+    let _lock = DataDir::open(data_dir)?;
     let swap = || {
         if ready_dir.exists() {
             fs::create_dir_all(data_dir.join(BACKUP_DIR))?;
@@ -68,7 +69,7 @@ pub fn complete(data_dir: &Path) -> Result<(), String> {
         File::open(data_dir)?.sync_all()
     };
     swap().map_err(|error| {
-        format!("--force-new-cluster: {}: {error}; remove the cause, and start again", data_dir.display())
+        anyhow!("--force-new-cluster: {}: {error}; remove the cause, and start again", data_dir.display())
     })
 }
 

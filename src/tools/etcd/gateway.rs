@@ -8,6 +8,7 @@ use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow, bail};
 use clap::Parser;
 
 use crate::tools::serve;
@@ -50,29 +51,26 @@ struct Args {
 /// Each member's address, and the time at which its backoff ends.
 type Members = Vec<(String, Mutex<Instant>)>;
 
-pub fn run(command: &str, flags: &[String]) -> Result<(), String> {
+pub fn run(command: &str, flags: &[String]) -> Result<()> {
     let ignored = IGNORED_FLAGS.map(|name| clap::Arg::new(name).long(name).hide(true));
     let argv = [format!("etcd {command}")].into_iter().chain(flags.iter().cloned());
     let matches = <Args as clap::CommandFactory>::command().args(ignored).get_matches_from(argv);
-    let args: Args = clap::FromArgMatches::from_arg_matches(&matches).map_err(|error| error.to_string())?;
+    let args: Args = clap::FromArgMatches::from_arg_matches(&matches)?;
     if command == "grpc-proxy" && args.endpoints.iter().any(|url| url.starts_with("https://")) {
-        return Err(
-            "this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients"
-                .into(),
-        );
+        bail!("this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients");
     }
     serve::init_logging(tracing::Level::INFO);
     let address = |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
     let members: Arc<Members> =
         Arc::new(args.endpoints.iter().map(|url| (address(url), Mutex::new(Instant::now()))).collect());
     let listener = TcpListener::bind(&args.listen_addr)
-        .map_err(|error| format!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr))?;
-    let local_addr = listener.local_addr().map_err(|error| error.to_string())?;
+        .map_err(|error| anyhow!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr))?;
+    let local_addr = listener.local_addr()?;
     if members
         .iter()
         .any(|member| member.0.to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|other| other == local_addr)))
     {
-        return Err(format!("--endpoints names {local_addr}, which is this proxy itself"));
+        bail!("--endpoints names {local_addr}, which is this proxy itself");
     }
     serve::raise_file_limit();
     tracing::info!(

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::{ClusterId, Incarnation, Member, Membership, NodeId};
 use quorate_tls as tls;
 
@@ -14,7 +15,7 @@ use crate::tools::etcd::urls::Url;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the cluster id and the node id that the cluster has assigned to this joining node.
-pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId), String> {
+pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
     let (start, own_url, mut has_member_list) = (Instant::now(), &plan.own_url, false);
     loop {
         let mut errors = Vec::new();
@@ -31,15 +32,9 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId), String> {
             }
         }
         if start.elapsed() > JOIN_TIMEOUT {
-            return Err(match has_member_list {
-                true => format!(
-                    "the members do not know {own_url}; add it first: etcdctl member add {} --peer-urls={own_url}",
-                    plan.config.doors.etcd.name.as_deref().unwrap_or_default()
-                ),
-                false => {
-                    format!("no member in --initial-cluster returned the member list: {}", errors.join("; "))
-                }
-            });
+            ensure!(has_member_list, "no member in --initial-cluster returned the member list: {}", errors.join("; "));
+            let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
+            bail!("the members do not know {own_url}; add it first: etcdctl member add {name} --peer-urls={own_url}");
         }
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -47,7 +42,7 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId), String> {
 
 /// Fails if the running cluster has already recorded an incarnation for this founder, which means that the founder has lost its
 /// disk. Members that do not respond are assumed not to have started yet.
-pub fn check_founder(plan: &StartupPlan) -> Result<(), String> {
+pub fn check_founder(plan: &StartupPlan) -> Result<()> {
     for (_, response) in query_members(plan)? {
         if let Ok((cluster, members)) = response
             && Some(cluster) == plan.config.cluster
@@ -64,9 +59,9 @@ fn find_self<'m>(members: &'m Membership, own_url: &Url) -> Option<&'m Member> {
     members.members().iter().find(|member| member.address == own_url.address)
 }
 
-fn already_member_error(plan: &StartupPlan, member: &Member) -> String {
+fn already_member_error(plan: &StartupPlan, member: &Member) -> anyhow::Error {
     let (name, own_url) = (plan.config.doors.etcd.name.as_deref().unwrap_or_default(), &plan.own_url);
-    format!(
+    anyhow!(
         "{own_url} is member {} already, with another data directory than {}, which is empty. If that one is lost: etcdctl member \
          remove it, etcdctl member add {name} --peer-urls={own_url}, then start with --initial-cluster-state=existing",
         member.id,
@@ -74,13 +69,13 @@ fn already_member_error(plan: &StartupPlan, member: &Member) -> String {
     )
 }
 
-fn query_members(plan: &StartupPlan) -> Result<Vec<(Url, MembersResult)>, String> {
+fn query_members(plan: &StartupPlan) -> Result<Vec<(Url, MembersResult)>> {
     let paths = plan.config.host_tls.as_ref().and_then(|host_tls| host_tls.peers.as_ref());
     let client_config = |paths: &tls::TlsOptions| match &paths.ca {
         Some(ca) => tls::client_config(ca, Some((&paths.cert, &paths.key))),
         None => Ok(tls::insecure_client_config()),
     };
-    let tls = paths.map(client_config).transpose().map_err(|error| error.to_string())?;
+    let tls = paths.map(client_config).transpose()?;
     let responses =
         discovery::query_members(&plan.config, tls.as_ref(), plan.peer_urls.iter().map(|url| &*url.address))?;
     Ok(plan.peer_urls.iter().cloned().zip(responses).collect())

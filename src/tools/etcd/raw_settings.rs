@@ -3,18 +3,22 @@
 //! As in etcd, a configuration file overrides all other settings, and setting both a flag and its environment variable is an
 //! error.
 
+use anyhow::{Context, Result, bail};
 use yaml_rust2::{Yaml, YamlLoader};
 
+use crate::tools::error::Hint;
 use crate::tools::etcd::flags::{FLAGS, Flag, ValueKind, find};
 
 /// The reason to exit without starting the server.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, thiserror::Error)]
 pub enum EarlyExit {
+    #[error("the flags include --help")]
     Help,
+    #[error("the flags include --version")]
     Version,
     /// The command line is invalid.
+    #[error("{0}")]
     Usage(String),
-    Invalid(String),
 }
 
 /// Each flag with its value as text.
@@ -37,27 +41,23 @@ pub fn read(
     args: &[String],
     environment: &[(String, String)],
     read_file: impl Fn(&str) -> std::io::Result<String>,
-) -> Result<RawSettings, EarlyExit> {
+) -> Result<RawSettings> {
     let (values, from_flag) = parse_command_line(args)?;
     let from_variable =
         || environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG)).map(|(_, path)| path.clone());
     if let Some(path) = from_flag.or_else(from_variable).filter(|path| !path.is_empty()) {
-        let file_error = |error: String| EarlyExit::Invalid(format!("{path}: {error}; check --{CONFIG_FILE_FLAG}"));
-        let text = read_file(&path).map_err(|error| file_error(format!("cannot be read: {error}")))?;
-        return from_yaml(&text).map_err(file_error);
+        let raw = read_file(&path).map_err(anyhow::Error::from).and_then(|text| from_yaml(&text));
+        return raw.with_context(|| format!("cannot read {path}")).hint("check --config-file");
     }
     let mut raw = RawSettings { values, unknown: Vec::new() };
     let explicit = raw.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
         match FLAGS.iter().find(|flag| env_name(flag.name) == *key || env_name(&experimental_name(flag.name)) == *key) {
             Some(flag) if raw.values[..explicit].iter().any(|(explicit, _)| explicit.name == flag.name) => {
-                return Err(EarlyExit::Invalid(format!(
-                    "--{} and {key} are both given; unset the variable or leave out the flag",
-                    flag.name
-                )));
+                bail!("--{} and {key} are both given; unset the variable or leave out the flag", flag.name);
             }
             Some(_) if value.is_empty() => {}
-            Some(flag) => raw.values.push((flag, normalize(flag, value.clone()).map_err(EarlyExit::Invalid)?)),
+            Some(flag) => raw.values.push((flag, normalize(flag, value.clone())?)),
             None => raw.unknown.push(key.clone()),
         }
     }
@@ -75,29 +75,29 @@ fn experimental_name(name: &str) -> String {
 type Values = Vec<(&'static Flag, String)>;
 
 /// Parses `-flag`, `--flag=value` and `--flag value`. Returns the path of the configuration file separately.
-fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>), EarlyExit> {
+fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
     let (mut values, mut path) = (Vec::new(), None);
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         let stripped = arg.strip_prefix('-').filter(|rest| !rest.is_empty());
         let Some(stripped) = stripped else {
-            return Err(EarlyExit::Invalid(format!("{arg:?} is not a valid flag")));
+            bail!("{arg:?} is not a valid flag");
         };
         let stripped = stripped.strip_prefix('-').unwrap_or(stripped);
         if stripped.is_empty() {
             match rest.next() {
-                Some(stray) => return Err(EarlyExit::Invalid(format!("{stray:?} is not a valid flag"))),
+                Some(stray) => bail!("{stray:?} is not a valid flag"),
                 None => break,
             }
         }
         if stripped.starts_with(['-', '=']) {
-            return Err(EarlyExit::Usage(format!("bad flag syntax: {arg}")));
+            bail!(EarlyExit::Usage(format!("bad flag syntax: {arg}")));
         }
         let (name, inline_value) =
             stripped.split_once('=').map_or((stripped, None), |(name, value)| (name, Some(value.to_owned())));
         let flag = match name {
-            "help" | "h" => return Err(EarlyExit::Help),
-            "version" => return Err(EarlyExit::Version),
+            "help" | "h" => bail!(EarlyExit::Help),
+            "version" => bail!(EarlyExit::Version),
             CONFIG_FILE_FLAG => None,
             _ => Some(find(name).ok_or_else(|| EarlyExit::Usage(format!("flag provided but not defined: -{name}")))?),
         };
@@ -110,7 +110,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>), Early
             None => path = Some(value),
             Some(flag) => {
                 values.retain(|(other, _): &(&Flag, String)| other.name != flag.name);
-                values.push((flag, normalize(flag, value).map_err(EarlyExit::Usage)?));
+                values.push((flag, normalize(flag, value).map_err(|error| EarlyExit::Usage(error.to_string()))?));
             }
         }
     }
@@ -118,23 +118,23 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>), Early
 }
 
 /// Normalizes a boolean value to `true` or `false`.
-fn normalize(flag: &Flag, value: String) -> Result<String, String> {
+fn normalize(flag: &Flag, value: String) -> Result<String> {
     match (flag.value_kind, &value[..]) {
         (ValueKind::Text | ValueKind::Duration, _) => Ok(value),
         (ValueKind::Bool, "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok("true".into()),
         (ValueKind::Bool, "0" | "f" | "F" | "false" | "FALSE" | "False") => Ok("false".into()),
-        (ValueKind::Bool, _) => Err(format!("invalid boolean value {value:?} for -{}: parse error", flag.name)),
+        (ValueKind::Bool, _) => bail!("invalid boolean value {value:?} for -{}: parse error", flag.name),
     }
 }
 
 /// Parses a configuration file. Its keys are the flag names, except in the nested sections for TLS and discovery.
-fn from_yaml(text: &str) -> Result<RawSettings, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|error| format!("it is not valid YAML: {error}"))?;
+fn from_yaml(text: &str) -> Result<RawSettings> {
+    let documents = YamlLoader::load_from_str(text).context("it is not valid YAML")?;
     let mut raw = RawSettings::default();
     let keys = match documents.into_iter().next() {
         None | Some(Yaml::Null) => return Ok(raw),
         Some(Yaml::Hash(keys)) => keys,
-        Some(_) => return Err("it is not a mapping of keys to values".into()),
+        Some(_) => bail!("it is not a mapping of keys to values"),
     };
     for (key, value) in keys {
         let Some(key) = key.into_string() else { continue };
@@ -148,7 +148,7 @@ fn from_yaml(text: &str) -> Result<RawSettings, String> {
             }
         };
         let Yaml::Hash(inner) = value else {
-            return Err(format!("{key} is not a mapping of keys to values"));
+            bail!("{key} is not a mapping of keys to values");
         };
         for (name, value) in inner {
             let Some(name) = name.into_string() else { continue };
@@ -165,13 +165,13 @@ fn from_yaml(text: &str) -> Result<RawSettings, String> {
 }
 
 impl RawSettings {
-    fn add_yaml_value(&mut self, name: &str, display_name: &str, value: Yaml) -> Result<(), String> {
+    fn add_yaml_value(&mut self, name: &str, display_name: &str, value: Yaml) -> Result<()> {
         let Some(flag) = find(name) else {
             self.unknown.push(display_name.to_owned());
             return Ok(());
         };
         let Some(text) = yaml_to_string(value) else {
-            return Err(format!("{display_name} has no plain value"));
+            bail!("{display_name} has no plain value");
         };
         if !text.is_empty() {
             let text = if flag.value_kind == ValueKind::Duration { format!("{text}ns") } else { text };
@@ -201,15 +201,19 @@ mod tests {
         args: &[&str],
         environment: &[(&str, &str)],
         file: &str,
-    ) -> Result<Vec<(&'static str, String)>, EarlyExit> {
+    ) -> Result<Vec<(&'static str, String)>, String> {
         let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        let raw = read(&args, &environment, |_| Ok(file.to_owned()))?;
+        let raw = read(&args, &environment, |_| Ok(file.to_owned())).map_err(|error| match error.downcast() {
+            Ok(EarlyExit::Usage(text)) => format!("usage: {text}"),
+            Ok(exit) => exit.to_string(),
+            Err(error) => error.to_string(),
+        })?;
         let unknown = raw.unknown.into_iter().map(|name| ("?", name));
         Ok(raw.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
     }
 
-    fn ok_pairs(pairs: &[(&'static str, &str)]) -> Result<Vec<(&'static str, String)>, EarlyExit> {
+    fn ok_pairs(pairs: &[(&'static str, &str)]) -> Result<Vec<(&'static str, String)>, String> {
         Ok(pairs.iter().map(|(name, value)| (*name, value.to_string())).collect())
     }
 
@@ -228,19 +232,17 @@ mod tests {
     /// The error messages are etcd's.
     #[test]
     fn flags_that_etcd_rejects_are_rejected() {
-        let usage = |text: &str| Err(EarlyExit::Usage(text.into()));
+        let usage = |text: &str| Err(format!("usage: {text}"));
         assert_eq!(parse_args(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
         assert_eq!(parse_args(&["--name"], &[], ""), usage("flag needs an argument: -name"));
         assert_eq!(parse_args(&["---name"], &[], ""), usage("bad flag syntax: ---name"));
         let parse_error = "invalid boolean value \"perhaps\" for -client-cert-auth: parse error";
         assert_eq!(parse_args(&["--client-cert-auth=perhaps"], &[], ""), usage(parse_error));
         for stray in [&["stray"][..], &["--client-cert-auth", "true"], &["--", "x"], &["-"]] {
-            assert!(
-                matches!(parse_args(stray, &[], ""), Err(EarlyExit::Invalid(error)) if error.contains("not a valid flag"))
-            );
+            assert!(matches!(parse_args(stray, &[], ""), Err(error) if error.contains("not a valid flag")));
         }
-        assert_eq!(parse_args(&["--version"], &[], ""), Err(EarlyExit::Version));
-        assert_eq!(parse_args(&["-h"], &[], ""), Err(EarlyExit::Help));
+        assert_eq!(parse_args(&["--version"], &[], ""), Err(EarlyExit::Version.to_string()));
+        assert_eq!(parse_args(&["-h"], &[], ""), Err(EarlyExit::Help.to_string()));
     }
 
     #[test]
@@ -250,9 +252,7 @@ mod tests {
             parse_args(&["--log-level=warn"], &environment, ""),
             ok_pairs(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")])
         );
-        assert!(
-            matches!(parse_args(&["--name=b"], &environment, ""), Err(EarlyExit::Invalid(error)) if error.contains("ETCD_NAME"))
-        );
+        assert!(matches!(parse_args(&["--name=b"], &environment, ""), Err(error) if error.contains("ETCD_NAME")));
     }
 
     #[test]
@@ -275,6 +275,8 @@ mod tests {
             ok_pairs(&expected)
         );
         assert_eq!(parse_args(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"), ok_pairs(&[("name", "j")]));
-        assert!(matches!(parse_args(&["--config-file=f"], &[], "a: [\n"), Err(EarlyExit::Invalid(_))));
+        assert!(
+            matches!(parse_args(&["--config-file=f"], &[], "a: [\n"), Err(error) if error.contains("not valid YAML"))
+        );
     }
 }

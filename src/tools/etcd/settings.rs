@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, Nanos, NodeId, parse_duration};
@@ -103,30 +104,28 @@ impl Default for Settings {
     }
 }
 
-type SetResult = Result<(), String>;
-
 /// etcd's default for `--quota-backend-bytes`.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 
 /// Setters for the table of flags.
 impl Settings {
-    pub fn set_string(&mut self, value: &str, field: fn(&mut Settings) -> &mut String) -> SetResult {
+    pub fn set_string(&mut self, value: &str, field: fn(&mut Settings) -> &mut String) -> Result<()> {
         *field(self) = value.to_owned();
         Ok(())
     }
 
-    pub fn set_optional(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<String>) -> SetResult {
+    pub fn set_optional(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<String>) -> Result<()> {
         *field(self) = Some(value.to_owned());
         Ok(())
     }
 
-    pub fn set_path(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<PathBuf>) -> SetResult {
+    pub fn set_path(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<PathBuf>) -> Result<()> {
         *field(self) = Some(value.into());
         Ok(())
     }
 
     /// Sets a comma-separated list. `*` allows everything and is stored as an empty list.
-    pub fn set_list(&mut self, value: &str, field: fn(&mut Settings) -> &mut Vec<String>) -> SetResult {
+    pub fn set_list(&mut self, value: &str, field: fn(&mut Settings) -> &mut Vec<String>) -> Result<()> {
         let items = value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned);
         *field(self) = items.collect();
         if field(self).iter().any(|item| item == "*") {
@@ -135,25 +134,25 @@ impl Settings {
         Ok(())
     }
 
-    pub fn set_bool(&mut self, value: &str, field: fn(&mut Settings) -> &mut bool) -> SetResult {
+    pub fn set_bool(&mut self, value: &str, field: fn(&mut Settings) -> &mut bool) -> Result<()> {
         *field(self) = value == "true";
         Ok(())
     }
 
-    pub fn set_number(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<u64>) -> SetResult {
-        *field(self) = Some(value.parse().map_err(|_| "is not a number".to_owned())?);
+    pub fn set_number(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<u64>) -> Result<()> {
+        *field(self) = Some(value.parse().map_err(|_| anyhow!("is not a number"))?);
         Ok(())
     }
 }
 
 impl Settings {
-    fn retention_policy(&self) -> Result<Retention, String> {
+    fn retention_policy(&self) -> Result<Retention> {
         let number = self.retention.parse::<u64>().ok();
-        let error = |error| format!("--auto-compaction-retention={}: {error}", self.retention);
+        let error = |error| anyhow!("--auto-compaction-retention={}: {error}", self.retention);
         match (number, self.keeps_revisions) {
             (Some(0), _) => Ok(Retention::All),
             (Some(revisions), true) => Ok(Retention::Revisions(revisions)),
-            (None, true) => Err(error("is not a number of revisions".into())),
+            (None, true) => Err(error("is not a number of revisions".to_owned())),
             (Some(hours), false) => Ok(Retention::Period(hours.saturating_mul(3_600_000_000_000))),
             (None, false) => {
                 parse_duration(&self.retention).map(|duration| Retention::Period(duration.0)).map_err(error)
@@ -185,26 +184,24 @@ fn urls_or_default(urls: Option<Vec<Url>>, port: u16) -> Vec<Url> {
 impl TlsSettings {
     /// Returns the TLS options for `urls`, or `None` if none of them uses TLS. `prefix` is the flag prefix, either empty or
     /// `peer-`.
-    fn tls_options(&self, urls: &[&Url], prefix: &str, tls13_only: bool) -> Result<Option<tls::TlsOptions>, String> {
+    fn tls_options(&self, urls: &[&Url], prefix: &str, tls13_only: bool) -> Result<Option<tls::TlsOptions>> {
         let Some(url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
         let missing = |flag: &str| format!("--{prefix}{flag} is missing: {url} uses TLS");
-        let cert = self.cert.clone().ok_or_else(|| missing("cert-file"))?;
-        let key = self.key.clone().ok_or_else(|| missing("key-file"))?;
+        let cert = self.cert.clone().with_context(|| missing("cert-file"))?;
+        let key = self.key.clone().with_context(|| missing("key-file"))?;
         let verifies = self.requires_cert
             || self.crl.is_some()
             || !self.allowed_names.is_empty()
             || !self.allowed_hosts.is_empty();
         if self.ca.is_none() && (verifies || !prefix.is_empty()) {
-            return Err(format!("--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}"));
+            bail!("--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}");
         }
         let allowed_names = match (self.allowed_names.is_empty(), self.allowed_hosts.is_empty()) {
             (true, true) => AllowedNames::Any,
             (false, true) => AllowedNames::CommonNames(self.allowed_names.clone()),
             (true, false) => AllowedNames::Hosts(self.allowed_hosts.clone()),
             (false, false) => {
-                return Err(format!(
-                    "--{prefix}cert-allowed-cn and --{prefix}cert-allowed-hostname exclude each other"
-                ));
+                bail!("--{prefix}cert-allowed-cn and --{prefix}cert-allowed-hostname exclude each other");
             }
         };
         let (ca, crl) = (self.ca.clone(), self.crl.clone());
@@ -219,16 +216,16 @@ impl TlsSettings {
         dir: &Path,
         prefix: &str,
         tls13_only: bool,
-    ) -> Result<Option<tls::TlsOptions>, String> {
+    ) -> Result<Option<tls::TlsOptions>> {
         if !urls.iter().any(|url| url.is_tls) {
             return Ok(None);
         }
         if self.requires_cert || self.crl.is_some() || !self.allowed_names.is_empty() || !self.allowed_hosts.is_empty()
         {
-            return Err(format!(
+            bail!(
                 "--{prefix}auto-tls does not request certificates, but other flags restrict access by certificate; give \
                  --{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file"
-            ));
+            );
         }
         let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
         Ok(Some(tls::TlsOptions { cert, key, tls13_only, ..tls::TlsOptions::default() }))
@@ -238,27 +235,28 @@ impl TlsSettings {
 impl Settings {
     /// Converts the settings and validates them by the rules of both etcd and `quorate serve`. `extra_args` holds the settings
     /// from `--quorate-config`.
-    pub fn into_plan(self, extra_args: config::Args, cores: usize) -> Result<StartupPlan, String> {
+    pub fn into_plan(self, extra_args: config::Args, cores: usize) -> Result<StartupPlan> {
         if self.listen_clients.is_some() && self.advertise_clients.is_none() {
-            return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
+            bail!("--advertise-client-urls is required when --listen-client-urls is set explicitly");
         }
         let storage_policy = StoragePolicy { quota: self.quota, retention: self.retention_policy()?, member: 0 };
         let mut warnings = Vec::new();
         let advertised = urls_or_default(self.advertise_peers, 2380);
-        let own_url = advertised.first().ok_or("--initial-advertise-peer-urls is empty")?.clone();
+        let own_url = advertised.first().context("--initial-advertise-peer-urls is empty")?.clone();
         let initial_cluster = self.initial_cluster.unwrap_or_else(|| format!("{}={own_url}", self.name));
-        let founders = urls::parse_members(&initial_cluster).map_err(|error| format!("--initial-cluster: {error}"))?;
-        let own_index = founders.iter().position(|(name, _)| *name == self.name).ok_or_else(|| {
+        let founders = urls::parse_members(&initial_cluster).context("--initial-cluster")?;
+        let own_index = founders.iter().position(|(name, _)| *name == self.name).with_context(|| {
             format!("couldn't find local name {:?} in the initial cluster configuration: {initial_cluster}", self.name)
         })?;
         if !founders[own_index].1.contains(&own_url) {
-            return Err(format!(
+            bail!(
                 "--initial-cluster has {}={}, and --initial-advertise-peer-urls has {own_url}",
-                self.name, founders[own_index].1[0]
-            ));
+                self.name,
+                founders[own_index].1[0]
+            );
         }
         if founders.len() > MEMBERS_MAX {
-            return Err(format!("--initial-cluster names {} members, and there can be {MEMBERS_MAX}", founders.len()));
+            bail!("--initial-cluster names {} members, and there can be {MEMBERS_MAX}", founders.len());
         }
 
         let listen_peer_urls = urls_or_default(self.listen_peers, 2380);
@@ -280,16 +278,13 @@ impl Settings {
         if let Some(url) =
             listen_peer_urls.iter().chain(founders.iter().flat_map(|founder| &founder.1)).find(|url| url.is_unix)
         {
-            return Err(format!("{url}: members cannot use Unix sockets among each other; use http or https"));
+            bail!("{url}: members cannot use Unix sockets among each other; use http or https");
         }
         for url in &listen_peer_urls {
             listen.push((Listener::PEERS, url.bind_address()?));
         }
         if listen_peer_urls.iter().any(|url| url.is_tls != own_url.is_tls) {
-            return Err(format!(
-                "--listen-peer-urls has {}, but this node is advertised as {own_url}",
-                listen_peer_urls[0]
-            ));
+            bail!("--listen-peer-urls has {}, but this node is advertised as {own_url}", listen_peer_urls[0]);
         }
         let data_dir = self.data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
         let mut certs_to_generate = Vec::new();
@@ -331,7 +326,7 @@ impl Settings {
         let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
         let mut defaults = config::Args { kv_auto_compact: Some(false), ..config::Args::default() };
         defaults.doors.zk.zk = Some(Listen::Off);
-        let mut config = self.args.or(extra_args).or(defaults).check(cores).map_err(|error| error.to_string())?;
+        let mut config = self.args.or(extra_args).or(defaults).check(cores)?;
         config.node = NodeId(own_index as u8 + 1);
         config.data_dir = data_dir;
         config.members =

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::host_of;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,24 +22,24 @@ impl fmt::Display for Url {
 }
 
 impl std::str::FromStr for Url {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Url, String> {
-        let (scheme, address) = text.split_once("://").ok_or_else(|| format!("{text:?} is not a URL"))?;
+    fn from_str(text: &str) -> Result<Url> {
+        let (scheme, address) = text.split_once("://").with_context(|| format!("{text:?} is not a URL"))?;
         let is_tls = match scheme {
             "http" => false,
             "https" => true,
             "unix" | "unixs" if !address.is_empty() => {
                 return Ok(Url { is_tls: scheme == "unixs", is_unix: true, address: address.to_owned() });
             }
-            _ => return Err(format!("{text}: its scheme is none of http, https, unix and unixs")),
+            _ => bail!("{text}: its scheme is none of http, https, unix and unixs"),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
         let is_valid = address
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok() && !address.contains('/'));
         if !is_valid {
-            return Err(format!("{text} is not of the form http://HOST:PORT"));
+            bail!("{text} is not of the form http://HOST:PORT");
         }
         Ok(Url { is_tls, is_unix: false, address: address.to_owned() })
     }
@@ -50,18 +51,18 @@ impl Url {
     }
 
     /// The address to listen at. As in etcd, the host must be an IP address or localhost.
-    pub fn bind_address(&self) -> Result<SocketAddr, String> {
+    pub fn bind_address(&self) -> Result<SocketAddr> {
         let port = self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("it was read with one");
         let ip = match self.host() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
-            host => host.parse().map_err(|_| format!("expected IP in URL for binding ({self})"))?,
+            host => host.parse().map_err(|_| anyhow!("expected IP in URL for binding ({self})"))?,
         };
         Ok(SocketAddr::new(ip, port))
     }
 }
 
 /// Parses a comma-separated list of URLs and removes duplicates.
-pub fn parse_list(text: &str, target: &mut Option<Vec<Url>>) -> Result<(), String> {
+pub fn parse_list(text: &str, target: &mut Option<Vec<Url>>) -> Result<()> {
     let mut urls: Vec<Url> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let url = part.parse()?;
@@ -75,13 +76,13 @@ pub fn parse_list(text: &str, target: &mut Option<Vec<Url>>) -> Result<(), Strin
 
 /// Parses `NAME=URL,NAME=URL`, where a name may repeat to give a member several URLs. The result is sorted by name, so that every
 /// node assigns the same ids.
-pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<Url>)>> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, url) = part
             .split_once('=')
             .filter(|(name, _)| !name.is_empty())
-            .ok_or_else(|| format!("{part:?} is not NAME=URL"))?;
+            .with_context(|| format!("{part:?} is not NAME=URL"))?;
         let url = url.parse()?;
         match members.iter_mut().find(|(existing, _)| existing == name) {
             Some((_, urls)) => urls.push(url),
@@ -100,10 +101,18 @@ mod tests {
     fn a_url_gives_the_address_and_whether_to_use_tls() {
         let url: Url = "https://[::1]:2379/".parse().unwrap();
         assert_eq!((url.is_tls, url.host(), url.to_string()), (true, "::1", "https://[::1]:2379".into()));
-        assert_eq!(url.bind_address(), Ok("[::1]:2379".parse().unwrap()));
+        assert_eq!(url.bind_address().unwrap(), "[::1]:2379".parse::<SocketAddr>().unwrap());
         let localhost: Url = "http://localhost:1".parse().unwrap();
-        assert_eq!(localhost.bind_address(), Ok("127.0.0.1:1".parse().unwrap()));
-        assert!("http://a.example:1".parse::<Url>().unwrap().bind_address().unwrap_err().contains("expected IP"));
+        assert_eq!(localhost.bind_address().unwrap(), "127.0.0.1:1".parse::<SocketAddr>().unwrap());
+        assert!(
+            "http://a.example:1"
+                .parse::<Url>()
+                .unwrap()
+                .bind_address()
+                .unwrap_err()
+                .to_string()
+                .contains("expected IP")
+        );
         for bad in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
             assert!(bad.parse::<Url>().is_err(), "{bad}");
         }

@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use anyhow::{Context, Result, bail};
+
 use crate::tools::{private_file, snapshot};
 
 #[derive(clap::Args)]
@@ -14,12 +16,12 @@ pub struct Args {
     datadir: PathBuf,
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
+pub fn run(args: &Args) -> Result<()> {
     let version_dir = args.datadir.join("version-2");
-    let with_path = |error: std::io::Error| format!("{}: {error}", version_dir.display());
-    fs::create_dir_all(&version_dir).map_err(with_path)?;
-    if fs::read_dir(&version_dir).map_err(with_path)?.next().is_some() {
-        return Err(format!("{}: there is data already; name another directory", version_dir.display()));
+    let context = || format!("cannot write to {}", version_dir.display());
+    fs::create_dir_all(&version_dir).with_context(context)?;
+    if fs::read_dir(&version_dir).with_context(context)?.next().is_some() {
+        bail!("{}: there is data already; name another directory", version_dir.display());
     }
     let (_, _, machine) = snapshot::load(&args.file)?;
     let tree = machine.tree();
@@ -31,7 +33,7 @@ pub fn run(args: &Args) -> Result<(), String> {
         out.sync_all()?;
         snapshot::publish(&temp_path, &path)
     };
-    write().inspect_err(|_| drop(fs::remove_file(&temp_path))).map_err(with_path)?;
+    write().inspect_err(|_| drop(fs::remove_file(&temp_path))).with_context(context)?;
     let [nodes, _, _, sessions] = tree.stats();
     println!(
         "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's user, and a server with this dataDir starts from it",

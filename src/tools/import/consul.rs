@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::Index;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_doors::consul::default_node_name;
@@ -33,10 +34,10 @@ pub struct Args {
     keys: config::Args,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let config = crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     if config.members.len() > 1 && config.cluster.is_none() {
-        return Err("cluster: every founding member needs the same name; pass --cluster".into());
+        bail!("cluster: every founding member needs the same name; pass --cluster");
     }
     let mut servers: Vec<String> = config.members.iter().map(|(node, _)| default_node_name(*node)).collect();
     if servers.is_empty() {
@@ -46,9 +47,9 @@ pub fn run(args: Args) -> Result<(), String> {
         &args.file,
         Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions).without_login(),
     )
-    .map_err(|error| format!("{}: {error}", args.file.display()))?;
+    .with_context(|| args.file.display().to_string())?;
     let encoder = Machine::with_catalog(catalog).freeze(Index(1));
-    let cluster = runtime::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
+    let cluster = runtime::import(&config, SnapshotChunks(encoder))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));
@@ -61,19 +62,19 @@ fn format_counts(counts: &BTreeMap<&'static str, u64>) -> String {
     counts.iter().map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(", ")
 }
 
-fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer), String> {
-    let mut file = File::open(path).map_err(|error| error.to_string())?;
+fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)> {
+    let mut file = File::open(path)?;
     let (mut reader, mut import) = (ArchiveReader::new(importer), CatalogImporter::default());
     let mut buf = vec![0; 64 << 10];
     loop {
-        let length = file.read(&mut buf).map_err(|error| error.to_string())?;
+        let length = file.read(&mut buf)?;
         if length == 0 {
             break;
         }
-        reader.feed(&buf[..length])?;
+        reader.feed(&buf[..length]).map_err(|error| anyhow!(error))?;
         reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
     }
-    reader.verify()?;
+    reader.verify().map_err(|error| anyhow!(error))?;
     reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
     Ok((import.finish(reader.importer.last_index), reader.importer))
 }

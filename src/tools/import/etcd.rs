@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::planted::{self, Bug};
 use quorate_base::{ClusterId, Index};
 use quorate_bolt::records::{self, Change};
@@ -71,7 +72,7 @@ struct ImportStats {
     users: usize,
 }
 
-pub fn run(mut args: Args) -> Result<(), String> {
+pub fn run(mut args: Args) -> Result<()> {
     if !args.from.is_empty() {
         (args.keys.move_from, args.keys.move_servers) = (Some("etcd".into()), Some(args.from.clone()));
     }
@@ -81,34 +82,30 @@ pub fn run(mut args: Args) -> Result<(), String> {
         flags => crate::tools::etcd::build_config(flags)?,
     };
     if config.members.len() > 1 && config.cluster.is_none() {
-        return Err("cluster: every founding member needs the same name; pass --cluster".into());
+        bail!("cluster: every founding member needs the same name; pass --cluster");
     }
     let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
     let (kv, stats) = match &args.file {
-        Some(file) => read(file, args.bump_revision, cluster)?,
+        Some(file) => {
+            read(file, args.bump_revision, cluster).with_context(|| format!("cannot import {}", file.display()))?
+        }
         None if config.members.len() > 1 => {
-            return Err(
+            bail!(
                 "founding members must start from the same snapshot: import on one node alone and add the others with \
                         `quorate member add`, or start an empty cluster and run `quorate move start`"
-                    .into(),
             );
         }
         None => {
             // A configuration built from etcd's flags lacks `--from` and the `--move-*` flags, so in that case take them from the
             // command line.
-            let move_config = if args.flags.is_empty() {
-                config.move_config.take()
-            } else {
-                cli_args.move_config().map_err(|e| e.to_string())?
-            };
-            let mut database = fetch(&move_config.ok_or("--from names no server")?, &config.data_dir)?;
-            import_database(&mut database, args.bump_revision, cluster)
-                .map_err(|error| format!("the snapshot: {error}"))?
+            let move_config = if args.flags.is_empty() { config.move_config.take() } else { cli_args.move_config()? };
+            let mut database = fetch(&move_config.context("--from names no server")?, &config.data_dir)?;
+            import_database(&mut database, args.bump_revision, cluster).context("the snapshot")?
         }
     };
     let revision = kv.revision();
     let encoder = Machine::with_kv(kv).freeze(Index(1));
-    let cluster = runtime::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
+    let cluster = runtime::import(&config, SnapshotChunks(encoder))?;
     println!(
         "{} changes up to revision {revision}, {} leases and {} users; node {} of cluster {cluster} can start in {}",
         stats.changes,
@@ -121,37 +118,36 @@ pub fn run(mut args: Args) -> Result<(), String> {
 }
 
 /// Downloads a snapshot from the first server that responds, into a temporary file on the file system of `data_dir`.
-fn fetch(move_config: &mover::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>, String> {
-    let data_dir = std::path::absolute(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+fn fetch(move_config: &mover::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
+    let data_dir = std::path::absolute(data_dir).with_context(|| data_dir.display().to_string())?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
-    let with_path = |error: io::Error| format!("a temporary file in {}: {error}", dir.display());
-    let user = move_config.user_file.as_deref().map(mover::read_user).transpose()?;
+    let context = || format!("cannot write a temporary file in {}", dir.display());
+    let user = move_config.user_file.as_deref().map(mover::read_user).transpose().map_err(|error| anyhow!(error))?;
     let mut failures = Vec::new();
     for server in &move_config.source.servers {
         let tls = move_config.tls.as_ref().filter(|_| server.is_tls);
         let tls = tls.map(|(ca, client_cert)| {
             (ca.as_path(), client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())))
         });
-        let mut file = TempFile::new(dir).map_err(with_path)?;
+        let mut file = TempFile::new(dir).with_context(context)?;
         let result =
             EtcdClient::connect(&server.address, tls, user.as_ref().map(|(name, password)| (&name[..], &password[..])))
-                .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).map_err(with_path)));
+                .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(context)));
         match result {
-            Ok(_) => return Database::open(file).map_err(|error| format!("{}: {error}", server.url())),
-            Err(error) => failures.push(error),
+            Ok(_) => return Database::open(file).with_context(|| format!("{}", server.url())),
+            Err(error) => failures.push(format!("{error:#}")),
         }
     }
-    Err(failures.join("\n"))
+    bail!(failures.join("\n"))
 }
 
 /// Verifies and imports the file at `path`. `cluster` is the id of the new cluster.
-fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, ImportStats), String> {
-    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = File::open(path).map_err(|error| with_path(&error))?;
-    let length = file.metadata().map_err(|error| with_path(&error))?.len();
-    let mut database = Database::open(DataFile { file, length }).map_err(|error| with_path(&error))?;
-    let result = database.verify_checksum().and_then(|_| import_database(&mut database, revision_bump, cluster));
-    result.map_err(|error| with_path(&error))
+fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, ImportStats)> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let mut database = Database::open(DataFile { file, length })?;
+    database.verify_checksum()?;
+    Ok(import_database(&mut database, revision_bump, cluster)?)
 }
 
 /// Derives the secret that signs the new cluster's auth tokens, as an HMAC of the imported data. All founding members derive the

@@ -6,10 +6,11 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::Index;
 use quorate_realms::Machine;
 use quorate_realms::tree::import::log::{LogItem, LogReader};
-use quorate_realms::tree::import::{ImportError, ImportState, snapshot};
+use quorate_realms::tree::import::{ImportState, snapshot};
 use quorate_runtime as runtime;
 use quorate_runtime::config;
 
@@ -53,13 +54,13 @@ pub enum SessionPolicy {
     Drop,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let (config, _) = zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, true)?;
     if config.learners.contains(&config.node) {
-        return Err("an observer receives everything from the others: make its directory by `quorate format`".into());
+        bail!("an observer receives everything from the others: make its directory by `quorate format`");
     }
     if config.members.len() > 1 && config.cluster.is_none() {
-        return Err("cluster: every founding member needs the same name; pass --cluster".into());
+        bail!("cluster: every founding member needs the same name; pass --cluster");
     }
     let log_dir = args.datalogdir.as_deref().unwrap_or(&args.datadir);
     let mut state = read(&args.datadir, log_dir, args.overrides, |line| eprintln!("{line}"))?;
@@ -68,9 +69,9 @@ pub fn run(args: Args) -> Result<(), String> {
         SessionPolicy::Drop => state.drop_sessions(),
     }
     let (nodes, sessions, zxid) = (state.nodes.len(), state.sessions.len(), state.zxid);
-    let tree = state.into_tree().map_err(|error| format!("{}: {error}", args.datadir.display()))?;
+    let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
     let encoder = Machine::with_tree(tree).freeze(Index(1));
-    let cluster = runtime::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
+    let cluster = runtime::import(&config, SnapshotChunks(encoder))?;
     println!(
         "{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; node {} of cluster {cluster} can start in {}",
         config.node,
@@ -86,17 +87,17 @@ pub fn read(
     log_dir: &Path,
     overrides: Overrides,
     mut warn: impl FnMut(String),
-) -> Result<ImportState, String> {
+) -> Result<ImportState> {
     let (data_dir, log_dir) = (version_dir(data_dir), version_dir(log_dir));
     let mut state = match newest_snapshot(&data_dir, &mut warn)? {
         Some(state) => state,
         None if overrides.trust_empty => ImportState::empty(),
         None => {
-            return Err(format!(
+            bail!(
                 "{}: no finished snapshot is there; pass the directory that dataDir names, or --trust-empty if \
                  the server never took one",
                 data_dir.display()
-            ));
+            );
         }
     };
     let start = state.zxid;
@@ -122,13 +123,13 @@ fn replay(
     is_last: bool,
     overrides: Overrides,
     warn: &mut impl FnMut(String),
-) -> Result<(), String> {
-    let with_path = |error: ImportError| format!("{}: {error}", path.display());
-    let bytes = std::fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    let Some(mut log) = LogReader::open(&bytes).map_err(with_path)? else { return Ok(()) };
+) -> Result<()> {
+    let context = || path.display().to_string();
+    let bytes = std::fs::read(path).with_context(context)?;
+    let Some(mut log) = LogReader::open(&bytes).with_context(context)? else { return Ok(()) };
     loop {
         let offset = log.offset();
-        match log.next_item().map_err(with_path)? {
+        match log.next_item().with_context(context)? {
             LogItem::Entry(entry) => {
                 // Within a ZooKeeper epoch (the high 32 bits), zxids are consecutive and count from 1. A higher zxid than
                 // expected therefore means that transactions are missing.
@@ -141,7 +142,7 @@ fn replay(
                         state.zxid
                     );
                     if !overrides.allow_gaps {
-                        return Err(format!("{gap}; use another server's data, or pass --allow-gaps"));
+                        bail!("{gap}; use another server's data, or pass --allow-gaps");
                     }
                     warn(gap);
                 }
@@ -153,32 +154,32 @@ fn replay(
                 return Ok(());
             }
             LogItem::Torn => {
-                return Err(format!(
+                bail!(
                     "{}: offset {offset}: an entry was not finished, and later files follow; take the data of \
                      another server of the ensemble",
                     path.display()
-                ));
+                );
             }
         }
     }
 }
 
-fn newest_snapshot(data_dir: &Path, warn: &mut impl FnMut(String)) -> Result<Option<ImportState>, String> {
+fn newest_snapshot(data_dir: &Path, warn: &mut impl FnMut(String)) -> Result<Option<ImportState>> {
     for (zxid, path) in files_by_zxid(data_dir, "snapshot.")?.into_iter().rev() {
         if path.extension().is_some_and(|extension| extension == "gz" || extension == "snappy") {
-            return Err(format!(
+            bail!(
                 "{}: compressed snapshots are not supported; unpack it in the same directory, without its extension",
                 path.display()
-            ));
+            );
         }
-        let bytes = std::fs::read(&path).map_err(|e| format!("{}: {e}", path.display()))?;
+        let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
         if !snapshot::is_complete(&bytes) {
             warn(format!("{}: was not finished; the one before it is read", path.display()));
             continue;
         }
         let state = snapshot::read(&bytes, zxid).map_err(|error| {
             let path = path.display();
-            format!("{path}: {error}; take another server's data, or move this file away to start from an older one")
+            anyhow!("{path}: {error}; take another server's data, or move this file away to start from an older one")
         })?;
         return Ok(Some(state));
     }
@@ -192,11 +193,11 @@ fn version_dir(dir: &Path) -> PathBuf {
 }
 
 /// Files whose name is the prefix and a zxid in hexadecimal, ordered by zxid.
-fn files_by_zxid(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>, String> {
-    let entries = std::fs::read_dir(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+fn files_by_zxid(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>> {
+    let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let mut files = Vec::new();
     for file in entries {
-        let file = file.map_err(|e| format!("{}: {e}", dir.display()))?;
+        let file = file.with_context(|| dir.display().to_string())?;
         let name = file.file_name();
         let Some(rest) = name.to_str().and_then(|name| name.strip_prefix(prefix)) else { continue };
         let number = rest.split('.').next().unwrap_or_default();

@@ -2,10 +2,11 @@
 
 use std::process::ExitCode;
 
+use anyhow::Result;
 use quorate_client::{Client, Grant};
 use serde_json::json;
 
-use super::{CommandResult, OutputFormat, lease_id, print_line};
+use super::{OutputFormat, lease_id, print_line};
 
 #[derive(clap::Subcommand)]
 pub enum Lease {
@@ -31,7 +32,7 @@ pub enum Lease {
 }
 
 impl Lease {
-    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         match *self {
             Lease::Grant { seconds } => {
                 let (lease, granted_s) = client.grant(Grant { lease: 0, ttl_s: seconds })?;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use quorate_client::{Client, Grant, HistoryQuery, Put, Range, flag};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use super::{CommandResult, ConnectArgs, Failure, prefix_end};
+use super::{ConnectArgs, prefix_end};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -24,7 +25,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    pub fn run(&self, servers: &ConnectArgs) -> CommandResult {
+    pub fn run(&self, servers: &ConnectArgs) -> Result<ExitCode> {
         let stopped = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register(signal, stopped.clone())?;
@@ -51,16 +52,17 @@ struct LockSession<'a> {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The exit status if the command cannot be started, as in a shell.
+const EXIT_NOT_STARTED: u8 = 127;
 
 impl LockSession<'_> {
-    fn run(&mut self, lock: &Lock) -> CommandResult {
+    fn run(&mut self, lock: &Lock) -> Result<ExitCode> {
         let Some(revision) = self.acquire(&lock.name)? else { return Ok(ExitCode::FAILURE) };
         let (program, args) = lock.command.split_first().expect("clap has asked for it");
-        let mut child = Command::new(program)
-            .args(args)
-            .env("QUORATE_LOCK_REVISION", revision.to_string())
-            .spawn()
-            .map_err(|error| Failure(127.into(), format!("{program}: {error}")))?;
+        let spawned = Command::new(program).args(args).env("QUORATE_LOCK_REVISION", revision.to_string()).spawn();
+        let Ok(mut child) = spawned.inspect_err(|error| eprintln!("quorate: {program}: {error}")) else {
+            return Ok(EXIT_NOT_STARTED.into());
+        };
         let mut is_signalled = false;
         loop {
             if let Some(status) = child.try_wait()? {
@@ -73,18 +75,17 @@ impl LockSession<'_> {
             }
             if has_lost {
                 child.wait()?;
-                let error = format!(
-                    "no server answered for {:?}: the lock is lost, the command was ended",
+                bail!(
+                    "no server responded for {:?}: the lock is lost, and the command was stopped",
                     self.renewed_at.elapsed()
                 );
-                return Err(error.into());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Waits for the lock. Returns the create revision of the lock key, or `None` if a signal interrupts the wait.
-    fn acquire(&mut self, name: &str) -> Result<Option<u64>, Failure> {
+    fn acquire(&mut self, name: &str) -> Result<Option<u64>> {
         let prefix = format!("{name}/").into_bytes();
         let own_key = format!("{name}/{:x}", self.lease).into_bytes();
         let (created, _) = self.client.put_with(Put { key: own_key, lease: self.lease, ..Put::default() })?;
@@ -110,7 +111,7 @@ impl LockSession<'_> {
                     return Ok(None);
                 }
                 if !self.keep_alive() {
-                    return Err("no server responded in time: the place in the queue is lost".to_owned().into());
+                    bail!("no server responded in time: the place in the queue is lost");
                 }
                 let changes = self.client.next_changes(watch, POLL_INTERVAL)?;
                 if changes.is_some_and(|batch| batch.changes.iter().any(|change| change.deleted)) {

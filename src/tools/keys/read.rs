@@ -3,10 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Result;
 use quorate_client::{Change, Client, HistoryQuery, Range, flag};
 use serde_json::json;
 
-use super::{CommandResult, EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, print_line};
+use super::{EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -18,7 +19,7 @@ pub struct Get {
 }
 
 impl Get {
-    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let range = Range { key: self.key.clone().into(), revision: self.at, ..Range::default() };
         let Some(kv) = client.range_once(&range)?.kvs.pop() else { return Ok(EXIT_NO_MATCH.into()) };
         match format.json {
@@ -47,7 +48,7 @@ pub struct Ls {
 
 impl Ls {
     /// Prints the keys as they arrive. All requests read the same revision.
-    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.prefix, true);
         let flags = if self.values { 0 } else { flag::KEYS_ONLY };
         let mut range = Range { key, end, revision: self.at, limit: self.limit, flags, ..Range::default() };
@@ -88,7 +89,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.key, self.prefix);
         let watch = client.watch(HistoryQuery { key, end, revision: self.from, ..HistoryQuery::default() })?;
         let mut printed = 0;

@@ -2,11 +2,12 @@
 
 use std::process::ExitCode;
 
+use anyhow::{Result, anyhow, bail};
 use quorate_client::{Client, Compare, CompareOp, Delete, Node, Outcome, Put, Range, Step, Target, Txn};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{CommandResult, EXIT_NO_MATCH, key_range, kv_to_json, print_line};
+use super::{EXIT_NO_MATCH, key_range, kv_to_json, print_line};
 
 pub const FORM: &str = r#"Each part may be left out:
 
@@ -73,7 +74,7 @@ enum Action {
 }
 
 impl Condition {
-    fn into_compare(self) -> Result<Compare, String> {
+    fn into_compare(self) -> Result<Compare> {
         let targets = [
             self.value.map(|value| Target::Value(value.into())),
             self.version.map(Target::Version),
@@ -82,7 +83,7 @@ impl Condition {
         ];
         let mut targets = targets.into_iter().flatten();
         let (Some(target), None) = (targets.next(), targets.next()) else {
-            return Err(format!("the condition on {:?} needs one of value, version, created, modified", self.key));
+            bail!("the condition on {:?} needs one of value, version, created, modified", self.key);
         };
         let op = match self.is {
             Operator::Equal => CompareOp::Equal,
@@ -110,15 +111,15 @@ impl From<Action> for Step {
     }
 }
 
-fn parse_txn(text: &str) -> Result<Txn, String> {
+fn parse_txn(text: &str) -> Result<Txn> {
     let input: TxnInput = serde_json::from_str(text)
-        .map_err(|error| format!("standard input is not a transaction: {error}; see quorate txn --help"))?;
+        .map_err(|error| anyhow!("standard input is not a transaction: {error}; see quorate txn --help"))?;
     let compares = input.conditions.into_iter().map(Condition::into_compare).collect::<Result<_, _>>()?;
     let steps = |actions: Vec<Action>| actions.into_iter().map(Step::from).collect();
     Ok(Txn { nodes: vec![Node { compares, then: steps(input.then), otherwise: steps(input.otherwise) }] })
 }
 
-pub fn run(client: &mut Client) -> CommandResult {
+pub fn run(client: &mut Client) -> Result<ExitCode> {
     let txn = parse_txn(&std::io::read_to_string(std::io::stdin())?)?;
     let (succeeded, steps) = client.txn(txn)?;
     for step in steps {
@@ -158,7 +159,7 @@ mod tests {
             (r#"{"then":[{"put":"a"}]}"#, "not a transaction"),
             (r#"{"than":[]}"#, "not a transaction"),
         ] {
-            assert!(parse_txn(text).unwrap_err().contains(expected), "{text}");
+            assert!(parse_txn(text).unwrap_err().to_string().contains(expected), "{text}");
         }
     }
 

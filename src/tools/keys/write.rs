@@ -3,10 +3,11 @@
 use std::io::Read;
 use std::process::ExitCode;
 
+use anyhow::Result;
 use quorate_client::{self as client, Client, Delete};
 use serde_json::json;
 
-use super::{CommandResult, EXIT_NO_MATCH, OutputFormat, key_range, lease_id, print_line};
+use super::{EXIT_NO_MATCH, OutputFormat, key_range, lease_id, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -20,7 +21,7 @@ pub struct Put {
 }
 
 impl Put {
-    pub fn run(self, client: &mut Client, format: OutputFormat) -> CommandResult {
+    pub fn run(self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let mut value = Vec::new();
         match self.value {
             Some(text) => value = text.into(),
@@ -45,7 +46,7 @@ pub struct Del {
 }
 
 impl Del {
-    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.key, self.prefix);
         let deleted = client.delete_range(Delete { key, end, ..Delete::default() })?;
         if format.json {

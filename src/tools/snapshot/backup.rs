@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use quorate_base::{Nanos, date, parse_duration};
 use quorate_journal::snapshot::Trailer;
 use quorate_runtime as runtime;
@@ -40,7 +41,7 @@ const TEMP_FILE: &str = "quorate.part";
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 impl BackupArgs {
-    pub fn run(&self, existing: bool, mut nodes: AdminTargets) -> Result<(), String> {
+    pub fn run(&self, existing: bool, mut nodes: AdminTargets) -> Result<()> {
         let Some(Nanos(interval)) = self.every else { return self.run_once(existing, &nodes) };
         let interval = Duration::from_nanos(interval);
         loop {
@@ -52,7 +53,7 @@ impl BackupArgs {
                 Ok(()) => interval.saturating_sub(started_at.elapsed()),
                 Err(error) => {
                     let retry_delay = (interval / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
-                    eprintln!("quorate: no backup was made, retrying in {retry_delay:?}: {error}");
+                    eprintln!("quorate: no backup was made, retrying in {retry_delay:?}: {error:#}");
                     retry_delay
                 }
             };
@@ -60,32 +61,32 @@ impl BackupArgs {
         }
     }
 
-    fn run_once(&self, existing: bool, nodes: &AdminTargets) -> Result<(), String> {
+    fn run_once(&self, existing: bool, nodes: &AdminTargets) -> Result<()> {
         match (&self.to, &self.to_command) {
             (Some(folder), _) => self.save_to_dir(folder, existing, nodes),
             (None, Some(command)) => {
                 // Only this user may read the folder: it contains all data of the cluster for a moment.
                 let folder = std::env::temp_dir().join(format!("quorate-{:016x}", runtime::random()));
-                let with_path = |error: io::Error| format!("{}: {error}", folder.display());
-                DirBuilder::new().mode(0o700).create(&folder).map_err(with_path)?;
+                let context = || format!("cannot use the folder {}", folder.display());
+                DirBuilder::new().mode(0o700).create(&folder).with_context(context)?;
                 let result = pipe_to_command(command, &folder.join(TEMP_FILE), existing, nodes);
-                fs::remove_dir_all(&folder).map_err(with_path)?;
+                fs::remove_dir_all(&folder).with_context(context)?;
                 result
             }
-            (None, None) => Err("no destination; name a file, or a folder with --to".into()),
+            (None, None) => bail!("no destination; name a file, or a folder with --to"),
         }
     }
 
-    fn save_to_dir(&self, folder: &Path, existing: bool, nodes: &AdminTargets) -> Result<(), String> {
-        let with_path = |error: io::Error| format!("{}: {error}", folder.display());
-        DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(with_path)?;
+    fn save_to_dir(&self, folder: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
+        let context = || format!("cannot use the folder {}", folder.display());
+        DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(context)?;
         let temp_path = folder.join(TEMP_FILE);
         let (trailer, source) = save::download(&temp_path, existing, nodes)?;
         let path = folder.join(backup_name(&trailer, runtime::wall_ms()));
-        save::publish(&temp_path, &path).map_err(with_path)?;
+        save::publish(&temp_path, &path).with_context(context)?;
         println!("{}", save::summary(&path, &trailer, &source));
         if let Some(keep) = self.keep {
-            for old in expired_backups(folder, &name_prefix(&trailer), keep as usize).map_err(with_path)? {
+            for old in expired_backups(folder, &name_prefix(&trailer), keep as usize).with_context(context)? {
                 // A failure here does not affect the new backup.
                 if let Err(error) = fs::remove_file(&old) {
                     eprintln!("quorate: cannot remove an old backup: {}: {error}", old.display());
@@ -96,18 +97,18 @@ impl BackupArgs {
     }
 }
 
-fn pipe_to_command(command: &str, temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(), String> {
+fn pipe_to_command(command: &str, temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
     let (trailer, source) = save::download(temp_path, existing, nodes)?;
     let name = backup_name(&trailer, runtime::wall_ms());
-    let input = File::open(temp_path).map_err(|error| format!("{}: {error}", temp_path.display()))?;
+    let input = File::open(temp_path).with_context(|| temp_path.display().to_string())?;
     let mut shell = Command::new("sh");
     let result = shell.args(["-c", command]).env("QUORATE_BACKUP", &name).stdin(input).status();
-    match result.map_err(|error| format!("sh: {error}"))? {
+    match result.context("sh")? {
         status if status.success() => {
             println!("{}", save::summary(Path::new(&name), &trailer, &source));
             Ok(())
         }
-        status => Err(format!("`{command}` failed for {name}: {status}")),
+        status => bail!("`{command}` failed for {name}: {status}"),
     }
 }
 

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, Index, date};
 use quorate_journal::message::Base;
@@ -45,49 +46,47 @@ enum ReplayTarget {
     Time(u64),
 }
 
-fn until(text: &str) -> Result<ReplayTarget, String> {
+fn until(text: &str) -> Result<ReplayTarget> {
     let batch = text.parse().ok().map(|index| ReplayTarget::Batch(Index(index)));
     batch
         .or_else(|| date::parse(text).map(ReplayTarget::Time))
-        .ok_or_else(|| "neither a batch's number nor a time such as 2026-12-31T14:03:00Z".into())
+        .context("neither a batch's number nor a time such as 2026-12-31T14:03:00Z")
 }
 
 /// Writes the state at the end of a data directory's log to a file.
-pub fn replay_all(data_dir: &Path, output: &Path) -> Result<(), String> {
+pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
     run(&Args { file: None, log: data_dir.into(), until: None, to: output.into() })
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
-    let with_path = |path: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    if args.to.exists() {
-        return Err(with_path(&args.to, &"it exists; name another file"));
-    }
+pub fn run(args: &Args) -> Result<()> {
+    ensure!(!args.to.exists(), "{}: it exists; name another file", args.to.display());
     let initial = args.file.as_ref().map(|file| {
         let (_, verified, machine) = standalone::load(file)?;
         let base = snapshot::decode_seal(&verified.seal)
-            .ok_or_else(|| with_path(file, &"it comes from a build whose snapshots do not support replay"))?;
-        Ok::<_, String>((verified.trailer.cluster, (base, machine)))
+            .with_context(|| format!("{} comes from a build whose snapshots do not support replay", file.display()))?;
+        anyhow::Ok((verified.trailer.cluster, (base, machine)))
     });
     let (cluster, initial) = initial.transpose()?.unzip();
-    let log_error = |error: &dyn std::fmt::Display| with_path(&args.log, error);
-    let dir = DataDir::open_read_only(&args.log).map_err(|error| error.to_string())?;
+    let log_dir = || args.log.display().to_string();
+    let dir = DataDir::open_read_only(&args.log)?;
     let mut disk = FileDisk::new(Arc::new(dir));
-    let recovery = examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None })
-        .map_err(|error| log_error(&error))?;
-    let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).map_err(|error| log_error(&error));
+    let recovery =
+        examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None }).with_context(log_dir)?;
+    let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir);
     let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial.map_or_else(load_from_dir, Ok)?);
-    let last = replay(&mut disk, &recovery, &mut machine, base, args.until).map_err(|error| log_error(&error))?;
+    let last = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir)?;
 
     let temp_path = args.to.with_added_extension("part");
     let chunks = SnapshotChunks(machine.freeze(last.base.index));
-    let result = StandaloneFile::create_empty(&temp_path, last.base.index)
-        .map_err(|error| with_path(&temp_path, &error))
-        .and_then(|mut standalone| {
-            snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, |_| last.base)
-                .map_err(|error| with_path(&temp_path, &error))?;
-            standalone.sync().and_then(|()| publish(&temp_path, &args.to)).map_err(|error| with_path(&args.to, &error))
-        });
-    result.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
+    let write = || {
+        let mut standalone = StandaloneFile::create_empty(&temp_path, last.base.index)?;
+        snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, |_| last.base)?;
+        standalone.sync()?;
+        anyhow::Ok(publish(&temp_path, &args.to)?)
+    };
+    write()
+        .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
+        .with_context(|| format!("cannot write {}", args.to.display()))?;
     println!(
         "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {}",
         args.to.display(),
@@ -106,7 +105,7 @@ fn newest_state(
     dir: &Path,
     recovery: &RecoveryPlan,
     until: Option<ReplayTarget>,
-) -> Result<(Base, Machine), String> {
+) -> Result<(Base, Machine)> {
     let is_within_target = |index: Index| match until {
         Some(ReplayTarget::Batch(target)) => index <= target,
         Some(ReplayTarget::Time(target)) => {
@@ -114,7 +113,7 @@ fn newest_state(
         }
         None => true,
     };
-    let mut error = "it has no checkpoint or snapshot that is early enough; name a snapshot to start from".to_owned();
+    let mut error = anyhow!("it has no checkpoint or snapshot that is early enough; name a snapshot to start from");
     let indexes = recovery
         .snapshots
         .iter()
@@ -125,7 +124,8 @@ fn newest_state(
             continue;
         };
         let loaded = match root {
-            Some(root) => checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf)),
+            Some(root) => checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
+                .map_err(|error| anyhow!(error)),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
         match loaded {
@@ -151,32 +151,30 @@ fn replay(
     machine: &mut Machine,
     base: Base,
     until: Option<ReplayTarget>,
-) -> Result<ReplayPosition, String> {
+) -> Result<ReplayPosition> {
     let log = &recovery.log;
     let mut position = ReplayPosition { base, wall_ms: None };
     if log.first_index() > base.index.next() {
-        return Err(format!(
+        bail!(
             "its log begins with batch {}, and the snapshot ends with {}: take a later snapshot, or another member's log",
             log.first_index(),
             base.index
-        ));
+        );
     }
     if log.last_index() < base.index {
-        return Err(format!("its log ends with batch {}, before the snapshot: {}", log.last_index(), base.index));
+        bail!("its log ends with batch {}, before the snapshot: {}", log.last_index(), base.index);
     }
     let snapshot_time = log.slot(base.index).and_then(|slot| slot.header).map(|header| header.wall_ms);
     match until {
         Some(ReplayTarget::Batch(target)) if target < base.index => {
-            return Err(format!("the snapshot is later than batch {target}: it ends with {}", base.index));
+            bail!("the snapshot is later than batch {target}: it ends with {}", base.index);
         }
         Some(ReplayTarget::Time(target)) if snapshot_time.is_some_and(|snapshot_time| snapshot_time > target) => {
             let snapshot_time = date(snapshot_time.unwrap_or_default());
-            return Err(format!(
-                "the snapshot is later than that: it was taken at {snapshot_time}; begin with an older one"
-            ));
+            bail!("the snapshot is later than that: it was taken at {snapshot_time}; begin with an older one");
         }
         Some(ReplayTarget::Batch(target)) if target > log.last_index() => {
-            return Err(format!("its log ends with batch {}, before {target}", log.last_index()));
+            bail!("its log ends with batch {}, before {target}", log.last_index());
         }
         _ => {}
     }
@@ -191,9 +189,9 @@ fn replay(
             break;
         }
         if header.prev != position.base.chain {
-            return Err(format!(
+            bail!(
                 "batch {index} follows another history than the snapshot's: use a log of the cluster that took the snapshot"
-            ));
+            );
         }
         apply(machine, &batch, &mut effects)?;
         position = ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
@@ -201,28 +199,25 @@ fn replay(
     Ok(position)
 }
 
-fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch, String> {
+fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch> {
     let damaged = || {
-        format!("batch {index} is damaged: take another member's log, or end before it, by --until {}", index.prev())
+        anyhow!("batch {index} is damaged: take another member's log, or end before it, by --until {}", index.prev())
     };
     let slot = recovery.log.slot(index).filter(|slot| slot.is_present());
     let header = slot.and_then(|slot| slot.header).ok_or_else(damaged)?;
     let location = recovery.log.location(index).ok_or_else(damaged)?;
     let mut bytes = BlockMut::zeroed(snapshot::round_up_to_page(header.length.into()) as usize);
-    let result = disk.read(File::Segment(location.file), location.body_offset(), bytes.bytes_mut());
-    result.map_err(|error| error.to_string())?;
+    disk.read(File::Segment(location.file), location.body_offset(), bytes.bytes_mut())?;
     Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize])).map_err(|_| damaged())
 }
 
 /// Applies a batch exactly as a node does. All inputs, including the time, come from the batch.
-fn apply(machine: &mut Machine, batch: &Batch, effects: &mut Effects) -> Result<(), String> {
+fn apply(machine: &mut Machine, batch: &Batch, effects: &mut Effects) -> Result<()> {
     let header = batch.header();
     let ctx =
         ApplyContext { index: header.index, wall_ms: header.wall_ms, ticks: header.ticks, ..ApplyContext::default() };
     for command in Command::decode_all(batch.body()) {
-        while machine.apply(&ctx, &command, false, effects).map_err(|error| error.to_string())? == ApplyResult::Pending
-        {
-        }
+        while machine.apply(&ctx, &command, false, effects)? == ApplyResult::Pending {}
     }
     machine.end_batch();
     Ok(())

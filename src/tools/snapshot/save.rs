@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_journal::snapshot::Trailer;
 use rustix::fs::{Advice, fadvise};
 
@@ -19,14 +20,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Saves a snapshot in a file that must not exist.
-pub fn save_to_file(path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(), String> {
-    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    if path.exists() {
-        return Err(with_path(&"it exists; name another file"));
-    }
+pub fn save_to_file(path: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
+    ensure!(!path.exists(), "{}: it exists; name another file", path.display());
     let temp_path = path.with_added_extension("part");
     let (trailer, source) = download(&temp_path, existing, nodes)?;
-    publish(&temp_path, path).map_err(|e| with_path(&e))?;
+    publish(&temp_path, path).with_context(|| format!("cannot write {}", path.display()))?;
     println!("{}", summary(path, &trailer, &source));
     Ok(())
 }
@@ -38,7 +36,7 @@ pub fn summary(path: &Path, trailer: &Trailer, source: &AdminEndpoint) -> String
 
 /// Downloads a snapshot to `temp_path` and verifies it. Unless `existing` is set, the cluster first takes a new one. Returns the
 /// file's trailer and the node that sent it. Removes the file on failure.
-pub fn download(temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint), String> {
+pub fn download(temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint)> {
     let source = if existing { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
     let trailer = fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path)).inspect_err(|_| {
         let _ = std::fs::remove_file(temp_path);
@@ -55,14 +53,15 @@ pub fn publish(temp_path: &Path, path: &Path) -> std::io::Result<()> {
 
 /// Has the leader append a snapshot marker to the log, and returns the first node with a snapshot or checkpoint at or after it.
 /// The wait is needed because an older release can send only a snapshot that it has already written.
-fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
+fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
     // A follower forwards the request to the leader. Older releases do not, so fall back to contacting the leader directly.
     let request_snapshot = || {
         let result = nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", "/snapshot");
         result
             .or_else(|error| nodes.send_to_leader("POST", "/snapshot").map(|(_, response)| response).map_err(|_| error))
     };
-    let target_index = request_snapshot()?["index"].as_u64().ok_or("the leader runs an older release; pass --stale")?;
+    let target_index =
+        request_snapshot()?["index"].as_u64().context("the leader runs an older release; pass --stale")?;
     let (start, mut previous_index) = (Instant::now(), None);
     loop {
         let status = nodes.fetch_statuses()?;
@@ -76,39 +75,39 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
         }
         previous_index = index;
         if start.elapsed() > SNAPSHOT_TIMEOUT {
-            return Err(format!("no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs"));
+            bail!("no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<(), String> {
+fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
     let source = endpoint.address;
-    let read_error = |e: std::io::Error| format!("{source} stopped sending: {e}; try again");
-    let with_path = |e: std::io::Error| format!("{}: {e}", temp_path.display());
+    let read_error = |e: std::io::Error| anyhow!("{source} stopped sending: {e}; try again");
+    let context = || format!("cannot write {}", temp_path.display());
     let result = http::open(endpoint, "GET", "/snapshot", READ_TIMEOUT);
     let (code, length, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
         let mut text = String::new();
         body.take(64 << 10).read_to_string(&mut text).map_err(read_error)?;
         let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        return Err(format!("{source} refuses: {}", value["error"].as_str().unwrap_or(text.trim())));
+        bail!("{source} refuses: {}", value["error"].as_str().unwrap_or(text.trim()));
     }
-    let mut out = private_file::create(temp_path).map_err(with_path)?;
+    let mut out = private_file::create(temp_path).with_context(context)?;
     let (mut buf, mut received) = (vec![0; 256 << 10], 0);
     loop {
         match body.read(&mut buf).map_err(read_error)? {
             0 => break,
             n => {
-                out.write_all(&buf[..n]).map_err(with_path)?;
+                out.write_all(&buf[..n]).with_context(context)?;
                 received += n as u64;
             }
         }
     }
     if length != Some(received) {
-        return Err(format!("{source} sent {received} of {} bytes; try again", length.unwrap_or(0)));
+        bail!("{source} sent {received} of {} bytes; try again", length.unwrap_or(0));
     }
-    out.sync_all().map_err(with_path)?;
+    out.sync_all().with_context(context)?;
     // Drops the cached pages, so that the check reads the file from the disk.
-    fadvise(&out, 0, None, Advice::DontNeed).map_err(|e| with_path(e.into()))
+    fadvise(&out, 0, None, Advice::DontNeed).with_context(context)
 }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::ports::{self, BlockingDisk, DiskFault};
 use quorate_base::{Block, Index, PAGE};
 use quorate_journal::pages::{self, Root};
@@ -59,31 +60,34 @@ impl StandaloneFile {
     }
 
     /// Verifies all checksums. `on_bytes` gets the bytes of the state.
-    fn check(&mut self, trailer: &Trailer, on_bytes: impl FnMut(&[u8])) -> Result<VerifiedSnapshot, String> {
+    fn check(&mut self, trailer: &Trailer, on_bytes: impl FnMut(&[u8])) -> Result<VerifiedSnapshot> {
         read_verified(self, trailer.cluster, trailer.index, on_bytes).map_err(|error| match error {
             SnapshotFileError::Damaged { reason, .. } => {
-                format!("{} is damaged: {reason}; use another copy", self.path.display())
+                anyhow!("{} is damaged: {reason}; use another copy", self.path.display())
             }
-            error => format!("{}: {error}", self.path.display()),
+            error => anyhow!("{}: {error}", self.path.display()),
         })
     }
 }
 
 /// Opens a snapshot and reads only its last page, the trailer.
-fn open(path: &Path) -> Result<(StandaloneFile, Trailer), String> {
-    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = File::open(path).map_err(|e| with_path(&e))?;
-    let length = file.metadata().map_err(|e| with_path(&e))?.len();
+fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
+    let context = || path.display().to_string();
+    let file = File::open(path).with_context(context)?;
+    let length = file.metadata().with_context(context)?.len();
     let mut last_page = vec![0; PAGE];
     let result = length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last_page, start));
-    result.transpose().map_err(|e| with_path(&e))?;
+    result.transpose().with_context(context)?;
     match Trailer::decode(&last_page) {
         Ok(Some(trailer)) => Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer)),
         Ok(None) => {
-            Err(with_path(&"not a complete snapshot: it has no trailer; it was cut short, or is another kind of file"))
+            bail!(
+                "{}: not a complete snapshot: it has no trailer; it was cut short, or is another kind of file",
+                path.display()
+            )
         }
         Err((version, writer)) => {
-            Err(with_path(&format!("this build does not read its format, {version}; use `snapshot` of {writer}")))
+            bail!("{}: this build does not read its format, {version}; use `snapshot` of {writer}", path.display())
         }
     }
 }
@@ -91,21 +95,21 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer), String> {
 const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is no snapshot; `snapshot replay --log DIR --to FILE` makes one from the whole data directory";
 
 /// Verifies the checksums of a snapshot file without loading it. Rejects a checkpoint root.
-pub fn verify(path: &Path) -> Result<Trailer, String> {
+pub fn verify(path: &Path) -> Result<Trailer> {
     let (mut standalone, trailer) = open(path)?;
     let mut is_root = None;
     let verified = standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
-    if is_root == Some(true) { Err(format!("{}: {NOT_A_SNAPSHOT}", path.display())) } else { Ok(verified.trailer) }
+    if is_root == Some(true) { bail!("{}: {NOT_A_SNAPSHOT}", path.display()) } else { Ok(verified.trailer) }
 }
 
 /// Checks a snapshot, and loads it as a node would.
-pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine), String> {
+pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine)> {
     read(path, u64::MAX).map(|(standalone, verified, machine, _)| (standalone, verified, machine))
 }
 
 /// Like `load`, and also returns the number of records and their bytes. If the snapshot is larger than `max_bytes`, its tables are
 /// only compared with their digests, and the machine has only the core realm.
-pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64)), String> {
+pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
     let (mut loader, mut load_error) = (Loader::new(trailer.index), None);
@@ -117,19 +121,19 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnap
             loader.drop_leaves();
         }
     })?;
-    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let context = || path.display().to_string();
     match load_error {
         Some(SnapshotError::UnsupportedVersion { version: pages::VERSION }) => {
-            return Err(with_path(&NOT_A_SNAPSHOT));
+            bail!("{}: {NOT_A_SNAPSHOT}", path.display());
         }
-        Some(error) => return Err(with_path(&error)),
+        Some(error) => return Err(error).with_context(context),
         None => {}
     }
     let mut machine = Machine::new();
-    let mut parts = loader.finish().map_err(|e| with_path(&e))?;
+    let mut parts = loader.finish().with_context(context)?;
     let size =
         parts.iter().fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.bytes()));
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
-    machine.install(parts).map_err(|e| with_path(&e))?;
+    machine.install(parts).with_context(context)?;
     Ok((standalone, verified, machine, size))
 }

@@ -5,6 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use anyhow::{Context, Result, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, NodeId};
@@ -35,18 +36,18 @@ impl Ensemble {
         my_id: u8,
         listen_on_all: bool,
         environment: &Environment<'_>,
-    ) -> Result<Ensemble, String> {
+    ) -> Result<Ensemble> {
         servers.sort_by_key(|server| server.id);
         if servers.len() > MEMBERS_MAX {
-            return Err(format!("{} servers are named, and there can be {MEMBERS_MAX}", servers.len()));
+            bail!("{} servers are named, and there can be {MEMBERS_MAX}", servers.len());
         }
         let own_server = servers.iter_mut().find(|server| server.id == NodeId(my_id));
-        let own_server = own_server.ok_or_else(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
+        let own_server = own_server.with_context(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
         let listen = if own_server.is_wildcard() || listen_on_all {
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), own_server.port)
         } else {
             let resolved = (environment.resolve)(&own_server.host, own_server.port);
-            resolved.ok_or_else(|| {
+            resolved.with_context(|| {
                 format!("server.{my_id}: {} has no address; name one that this host can find", own_server.host)
             })?
         };
@@ -71,12 +72,7 @@ impl Ensemble {
     /// Adds the members to `config`, unless the flags or the quorate file already list members. With `is_bootstrap`, also sets
     /// the cluster id. `zoo_args` holds the settings from `zoo.cfg`. Returns a warning if the peer port is exposed without
     /// authentication.
-    pub fn apply_to(
-        self,
-        config: &mut Config,
-        zoo_args: &config::Args,
-        is_bootstrap: bool,
-    ) -> Result<Option<String>, String> {
+    pub fn apply_to(self, config: &mut Config, zoo_args: &config::Args, is_bootstrap: bool) -> Result<Option<String>> {
         if config.members.is_empty() {
             (config.members, config.learners) = (self.members, self.observers);
             if is_bootstrap {
@@ -93,9 +89,10 @@ impl Ensemble {
         let clients = config.tls.take_if(is_from_zoo_cfg);
         if config.tls.is_none() {
             if self.requires_tls && self.quorum_tls.is_none() {
-                return Err("sslQuorum: ssl.quorum.keyStore.location and ssl.quorum.trustStore.location must name PEM files, or pass \
+                bail!(
+                    "sslQuorum: ssl.quorum.keyStore.location and ssl.quorum.trustStore.location must name PEM files, or pass \
                             --tls-cert, --tls-key and --tls-ca"
-                    .into());
+                );
             }
             let peers = self.quorum_tls.filter(|_| self.requires_tls);
             let (clients, client_auth) = clients.unzip();

@@ -16,7 +16,7 @@ fn parse_on_host(hostname: &str, text: &str, id: &str) -> Result<ZooConfig, Stri
         path if path.ends_with("/myid") => Some(id.into()),
         _ => None,
     };
-    parse(text, &Environment { read: &read, resolve: &resolve })
+    parse(text, &Environment { read: &read, resolve: &resolve }).map_err(crate::tools::error::message)
 }
 
 fn parse_config(text: &str, id: &str) -> Result<ZooConfig, String> {
@@ -96,7 +96,7 @@ fn an_ensemble_keeps_its_certificates() {
         let mut config = args.clone().check(1).unwrap();
         ensemble.unwrap().apply_to(&mut config, &args, true).map(|warning| (config, warning))
     };
-    let error = apply(text).unwrap_err();
+    let error = apply(text).unwrap_err().to_string();
     assert!(error.contains("ssl.quorum.keyStore.location"), "{error}");
     let quorum = "ssl.quorum.keyStore.location=/q.pem\nssl.quorum.trustStore.location=/qca.pem\n";
     let (config, warning) = apply(&format!("{text}{quorum}")).unwrap();

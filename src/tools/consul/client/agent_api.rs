@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use anyhow::Context;
 use quorate_doors::consul::local::{ApiError, Change, NO_LEADER, parse_token_update};
 use serde_json::{Value, json};
 
@@ -31,7 +32,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
     if let Some(change) = Change::parse(&request.path, request.query, request.body)? {
         return register(agent, request, change).map(Some);
     }
-    let internal_error = |error: String| ApiError::new(500, error);
+    let internal_error = |error: anyhow::Error| ApiError::new(500, format!("{error:#}"));
     let (command, argument) = rest.split_once('/').unwrap_or((rest, ""));
     if matches!(command, "leave" | "reload" | "join" | "token") {
         authorize(agent, request)?;
@@ -41,9 +42,8 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
         "reload" => agent.reload().map_err(internal_error)?,
         "join" => {
             let (host, port) = config::parse_server(argument, agent.config.tls.is_some()).map_err(internal_error)?;
-            agent
-                .probe(&agent.servers.add(&host, port))
-                .map_err(|error| internal_error(format!("Failed to join {argument}: {error}")))?;
+            let server = agent.servers.add(&host, port);
+            agent.probe(&server).with_context(|| format!("Failed to join {argument}")).map_err(internal_error)?;
         }
         "token" if !agent.config.has_acl => return Err(ApiError::new(401, "ACL support disabled")),
         "token" => match parse_token_update(argument.as_bytes(), request.body)? {
@@ -54,7 +54,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
         // Servers trust an agent's status updates for probed checks, so the agent must not forward such updates from clients.
         "check" => match argument.split_once('/').filter(|(_, id)| lock(&agent.registry).is_probed(id)) {
             Some((_, id)) => {
-                return Err(internal_error(format!("CheckID {id:?} does not have associated TTL")));
+                return Err(ApiError::new(500, format!("CheckID {id:?} does not have associated TTL")));
             }
             None => return Ok(None),
         },
@@ -121,6 +121,6 @@ fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Resul
     }
     lock(&agent.registry).apply(change, &request.token, is_sent);
     agent.sync_tasks.schedule_reconcile();
-    agent.save().map_err(|error| ApiError::new(500, error))?;
+    agent.save().map_err(|error| ApiError::new(500, format!("{error:#}")))?;
     Ok(if is_sent { response } else { empty_ok() })
 }

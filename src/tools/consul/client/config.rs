@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_doors::consul::datacenters::{self, host_and_port};
 use quorate_doors::consul::local::Change;
 use rustls::ClientConfig;
@@ -43,20 +44,20 @@ pub struct AgentConfig {
 }
 
 /// Parses a server's address in `retry_join` or `consul join`.
-pub fn parse_server(text: &str, has_tls: bool) -> Result<(String, u16), String> {
+pub fn parse_server(text: &str, has_tls: bool) -> Result<(String, u16)> {
     let default_port = if has_tls { 8501 } else { 8500 };
     let (host, port) =
-        host_and_port(text, default_port).map_err(|error| format!("{error}; cloud auto-join is not supported"))?;
+        host_and_port(text, default_port).map_err(|error| anyhow!("{error}; cloud auto-join is not supported"))?;
     Ok((host, if port == GOSSIP_PORT { default_port } else { port }))
 }
 
 impl AgentConfig {
-    pub fn from_settings(mut settings: Settings, mut warnings: Vec<String>) -> Result<AgentConfig, String> {
+    pub fn from_settings(mut settings: Settings, mut warnings: Vec<String>) -> Result<AgentConfig> {
         if settings.data_dir.is_empty() {
-            return Err("data_dir cannot be empty".into());
+            bail!("data_dir cannot be empty");
         }
         if settings.http_addr.starts_with("unix://") {
-            return Err("addresses.http: a client agent cannot listen on a Unix socket; use a loopback address".into());
+            bail!("addresses.http: a client agent cannot listen on a Unix socket; use a loopback address");
         }
         if settings.https_port > 0 {
             warnings.push("ports.https has no effect: a client agent serves only HTTP".into());
@@ -72,24 +73,21 @@ impl AgentConfig {
         let tls = settings.tls.server_tls_setting.map(|key| {
             let files = &settings.tls.defaults;
             if files.ca.is_empty() {
-                return Err(format!("{key} needs tls.defaults.ca_file"));
+                bail!("{key} needs tls.defaults.ca_file");
             }
             let client_cert = (!files.cert.is_empty()).then(|| (Path::new(&files.cert), Path::new(&files.key)));
-            quorate_tls::client_config(Path::new(&files.ca), client_cert).map_err(|error| error.to_string())
+            Ok(quorate_tls::client_config(Path::new(&files.ca), client_cert)?)
         });
         let tls = tls.transpose()?;
-        let servers = settings
-            .join
-            .iter()
-            .map(|text| parse_server(text, tls.is_some()).map_err(|error| format!("retry_join: {error}")));
+        let servers = settings.join.iter().map(|text| parse_server(text, tls.is_some()).context("retry_join"));
         let parse_recursor = |text: &String| {
             let addr =
                 host_and_port(text, 53).ok().and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));
-            addr.ok_or_else(|| format!("recursors: {text:?} is neither ADDRESS nor ADDRESS:PORT"))
+            addr.with_context(|| format!("recursors: {text:?} is neither ADDRESS nor ADDRESS:PORT"))
         };
         let allows_scripts = settings.allows_scripts || settings.allows_local_scripts;
         let parse_definition = |definition: &Definition| {
-            let invalid = |error: &str| format!("the definition of {:?}: {error}", definition.id());
+            let invalid = |error: &str| anyhow!("the definition of {:?}: {error}", definition.id());
             match Change::parse(definition.path, "", definition.body.to_string().as_bytes()) {
                 Ok(Some(change)) if allows_scripts || !change.has_script() => Ok((change, definition.token.clone())),
                 Ok(_) => Err(invalid("scripts are disabled on this agent; set enable_local_script_checks")),
@@ -104,14 +102,14 @@ impl AgentConfig {
             name => name.to_owned(),
         };
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(format!("node_name: {name:?} is not a name of printable ASCII characters"));
+            bail!("node_name: {name:?} is not a name of printable ASCII characters");
         }
         Ok(AgentConfig {
             name,
             id: settings.id.clone(),
             address: address.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()).unwrap_or_default(),
             datacenter: datacenters::parse_name(&settings.datacenter)
-                .map_err(|error| format!("datacenter: {error}"))?,
+                .map_err(|error| anyhow!("datacenter: {error}"))?,
             http,
             dns: settings.listen_address(&settings.dns_addr, settings.dns_port)?.address(),
             recursors: settings.recursors.iter().map(parse_recursor).collect::<Result<_, _>>()?,
@@ -125,7 +123,7 @@ impl AgentConfig {
             log_level: settings
                 .log_level()
                 .parse()
-                .map_err(|_| format!("log_level: {:?} is not a level", settings.raw_log_level))?,
+                .map_err(|_| anyhow!("log_level: {:?} is not a level", settings.raw_log_level))?,
             warnings,
             data_dir: settings.data_dir.into(),
             meta: settings.meta,

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use super::servers::Server;
 use super::{Agent, lock};
+use crate::tools::error;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,16 +25,15 @@ pub struct Heartbeater {
 
 impl Agent {
     /// Returns whether the server has a leader. Also learns its DNS port and the other servers.
-    pub(super) fn probe(&self, server: &Server) -> Result<bool, String> {
+    pub(super) fn probe(&self, server: &Server) -> Result<bool> {
         let request = self.servers.build_request("GET /v1/internal/agent/server", &[], "", b"");
-        let response =
-            self.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
+        let response = self.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
         let info: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let datacenter = info["Datacenter"].as_str();
         server.is_other_datacenter.store(datacenter != Some(&self.config.datacenter), Relaxed);
-        let datacenter = datacenter.ok_or("this is not the HTTP port of a quorate server that supports agents")?;
+        let datacenter = datacenter.context("this is not the HTTP port of a quorate server that supports agents")?;
         if datacenter != self.config.datacenter {
-            return Err(format!("it is in the datacenter {datacenter}, and this agent in {}", self.config.datacenter));
+            bail!("it is in the datacenter {datacenter}, and this agent in {}", self.config.datacenter);
         }
         server.dns_port.store(info["DNS"].as_u64().unwrap_or(0) as u16, Relaxed);
         // The response lists only the hosts of the servers. Assume that they use this server's port, as they usually do.
@@ -45,7 +46,7 @@ impl Agent {
     }
 
     /// Removes the node with its services from the catalog. The registrations come back at the next start.
-    pub(super) fn leave(&self) -> Result<(), String> {
+    pub(super) fn leave(&self) -> Result<()> {
         self.is_leaving.store(true, Relaxed);
         let _guards = (lock(&self.heartbeat_lock), lock(&self.change_lock));
         if self.is_name_taken.load(Relaxed) {
@@ -76,10 +77,11 @@ impl Heartbeater {
             let _guard = lock(&agent.heartbeat_lock);
             if !agent.is_leaving.load(Relaxed) {
                 send_heartbeat(agent, &server)
-                    .map_err(|error| format!("the heartbeat to {}:{} has failed: {error}", server.host, server.port))?;
+                    .with_context(|| format!("the heartbeat to {}:{} has failed", server.host, server.port))?;
             }
             Ok(format!("using the server {}:{}", server.host, server.port))
         });
+        let outcome = outcome.map_err(error::message);
         let (Ok(line) | Err(line)) = &outcome;
         if std::mem::replace(&mut self.last_logged, line.clone()) == *line {
             return;
@@ -92,7 +94,7 @@ impl Heartbeater {
     }
 
     /// Returns the first server that has a leader, and marks the servers before it as failed.
-    fn choose_server(&mut self, agent: &Agent) -> Result<Arc<Server>, String> {
+    fn choose_server(&mut self, agent: &Agent) -> Result<Arc<Server>> {
         let (mut leaderless, mut errors) = (Vec::new(), Vec::new());
         for server in agent.servers.by_priority() {
             match agent.probe(&server) {
@@ -106,20 +108,20 @@ impl Heartbeater {
                 Ok(false) => leaderless.push(server),
                 Err(error) => {
                     agent.servers.mark_failed(&server);
-                    errors.push(format!("{}:{}: {error}", server.host, server.port));
+                    errors.push(format!("{}:{}: {error:#}", server.host, server.port));
                 }
             }
         }
         if !leaderless.is_empty() {
-            return Err("the servers have no leader".into());
+            bail!("the servers have no leader");
         }
         agent.servers.all_unreachable.store(true, Relaxed);
         errors.sort();
-        Err(format!("no server answers; check retry_join, and client_addr on the servers. {}", errors.join("; ")))
+        bail!("no server answers; check retry_join, and client_addr on the servers. {}", errors.join("; "))
     }
 }
 
-fn send_heartbeat(agent: &Agent, server: &Server) -> Result<(), String> {
+fn send_heartbeat(agent: &Agent, server: &Server) -> Result<()> {
     let node =
         json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
     let request = agent.servers.build_request(
@@ -128,8 +130,7 @@ fn send_heartbeat(agent: &Agent, server: &Server) -> Result<(), String> {
         &agent.internal_token(),
         node.to_string().as_bytes(),
     );
-    let response =
-        agent.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
+    let response = agent.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
     let text = String::from_utf8_lossy(&response.body);
     let is_name_taken = response.status == 409 || text.contains("is reserved by node");
     if is_name_taken || response.status == 200 {
@@ -137,7 +138,7 @@ fn send_heartbeat(agent: &Agent, server: &Server) -> Result<(), String> {
     }
     match response.status {
         200 => Ok(()),
-        403 => Err(format!("{text}; acl.tokens.agent needs node:write on this node")),
-        _ => Err(text.into_owned()),
+        403 => bail!("{text}; acl.tokens.agent needs node:write on this node"),
+        _ => bail!("{text}"),
     }
 }

@@ -94,7 +94,7 @@ pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()>
     let has_changed = registry.save() != before;
     drop(registry);
     if has_changed {
-        agent.save().unwrap_or_else(|error| tracing::error!("{error}"));
+        agent.save().unwrap_or_else(|error| tracing::error!("{error:#}"));
     }
     send(agent, calls)?;
     report(agent)

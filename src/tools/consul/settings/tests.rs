@@ -4,14 +4,15 @@ use quorate_wire::hcl;
 
 use super::super::raw_settings::{RawSettings, read};
 use super::*;
+use crate::tools::error::message;
 
-fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan, String> {
+fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
     let mut settings = Settings::default();
     let mut raw = RawSettings::default();
     raw.add(&hcl::parse(file).unwrap(), "");
     let mut warnings = raw.apply(&mut settings)?;
     let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let raw = read(&flags).map_err(|error| format!("{error:?}"))?;
+    let raw = read(&flags)?;
     warnings.extend(raw.apply(&mut settings)?);
     let mut plan = settings.into_plan(config::Args::default(), 2)?;
     plan.warnings.splice(..0, warnings);
@@ -108,7 +109,7 @@ fn invalid_settings_are_rejected_with_a_hint() {
         (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "enable it"),
         (&["-dev", "-colour=red"], "", "-help"),
     ] {
-        let error = build_plan(flags, file).map(|plan| plan.endpoint).unwrap_err();
+        let error = build_plan(flags, file).map(|plan| plan.endpoint).map_err(message).unwrap_err();
         assert!(error.contains(remedy), "{flags:?} {file}: {error}");
     }
     let dev = build_plan(&["-dev", "-ui"], "").unwrap();
@@ -122,6 +123,6 @@ fn a_restriction_that_cannot_be_enforced_is_rejected() {
         r#"http_config { allow_write_http_from = ["10.0.0.0/8"] }"#,
         "acl { enable_key_list_policy = true }",
     ] {
-        assert!(build_plan(&[], file).is_err_and(|error| error.contains("is refused")), "{file}");
+        assert!(build_plan(&[], file).is_err_and(|error| message(error).contains("is refused")), "{file}");
     }
 }

@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 
 use super::*;
+use crate::tools::error;
+use crate::tools::etcd::{apply_settings, raw_settings};
 
 fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
     build_plan_with(flags, config::Args::default())
@@ -10,10 +12,8 @@ fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
 
 fn build_plan_with(flags: &[&str], extra_args: config::Args) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let raw =
-        crate::tools::etcd::raw_settings::read(&args, &[], |_| unreachable!()).map_err(|exit| format!("{exit:?}"))?;
-    let (settings, _) = crate::tools::etcd::apply_settings(raw)?;
-    settings.into_plan(extra_args, 2)
+    let plan = || apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(extra_args, 2);
+    plan().map_err(error::message)
 }
 
 #[test]

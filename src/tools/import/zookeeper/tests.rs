@@ -18,7 +18,8 @@ fn fixture_dir() -> PathBuf {
 
 fn import_dir(dir: &Path) -> Result<(ImportState, Vec<String>), String> {
     let mut warnings = Vec::new();
-    let state = read(dir, dir, Overrides::default(), |line| warnings.push(line))?;
+    let state =
+        read(dir, dir, Overrides::default(), |line| warnings.push(line)).map_err(crate::tools::error::message)?;
     Ok((state, warnings))
 }
 
