@@ -1,6 +1,6 @@
 //! Rules for the source that the compiler cannot check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// APIs that cause nondeterminism. Only the code under `IO_PATHS` may use them.
@@ -98,5 +98,35 @@ fn files_have_at_most_600_lines() {
             violations.push(format!("{name} has {lines} lines; split it"));
         }
     }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+/// `scripts/bugs` needs a build of its own, so this test reports early that a change has broken one of its edits.
+#[test]
+fn each_edit_of_a_planted_bug_matches_once() {
+    #[derive(serde::Deserialize)]
+    struct Bug {
+        edits: Vec<(String, String, String)>,
+    }
+
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let lists = std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
+    let (mut names, mut violations) = (BTreeSet::new(), Vec::new());
+    for list in lists.filter(|path| path.extension().is_some_and(|ext| ext == "toml")) {
+        let bugs: BTreeMap<String, Bug> = toml::from_str(&std::fs::read_to_string(&list).unwrap()).unwrap();
+        for (name, bug) in bugs {
+            assert!(names.insert(name.clone()), "two bugs are named {name}");
+            for (file, find, replacement) in bug.edits {
+                assert_eq!(replacement.matches('@').count(), 1, "a replacement of {name} must contain one @");
+                let text = std::fs::read_to_string(root.join("src").join(&file)).unwrap_or_default();
+                let count = text.matches(&find).count();
+                if count != 1 {
+                    violations
+                        .push(format!("src/{file} has {find:?} {count} times; update {name} in {}", list.display()));
+                }
+            }
+        }
+    }
+    assert!(!names.is_empty(), "tests/planted lists no bugs");
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

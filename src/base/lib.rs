@@ -2,7 +2,7 @@
 //!
 //! Start with [`Index`] and [`Epoch`], which identify a batch in the log, and [`Nanos`], the time that callers pass in.
 //! [`Membership`] lists the members of a cluster. [`ports`] defines the network and disk interfaces, which the server implements
-//! with system calls and the simulator with virtual devices. [`planted`] lists deliberate bugs that the tests must find.
+//! with system calls and the simulator with virtual devices.
 
 mod block;
 mod build;
@@ -16,7 +16,6 @@ mod ids;
 pub mod keys;
 mod members;
 pub mod permissions;
-pub mod planted;
 pub mod ports;
 mod rng;
 pub mod work;

@@ -1,7 +1,6 @@
 //! Cluster membership. A member is a node id together with one incarnation of that node. Changes go through the log, one voter at
 //! a time.
 
-use crate::planted::{self, Bug};
 use crate::{Fingerprint, Incarnation, Index, MemberId, NodeId};
 
 /// A member's role.
@@ -40,7 +39,7 @@ impl Member {
 
     /// Whether this incarnation of the node is the member.
     pub fn has_incarnation(&self, incarnation: Incarnation) -> bool {
-        self.is_incarnation_unknown() || self.incarnation == incarnation || planted::is(Bug::VoteAfterWipe)
+        self.is_incarnation_unknown() || self.incarnation == incarnation
     }
 
     fn is_incarnation_unknown(&self) -> bool {
@@ -145,7 +144,7 @@ impl Membership {
         let mut indexes: [Index; MEMBERS_MAX] = [Index(0); MEMBERS_MAX];
         let mut count = 0;
         for member in &self.members {
-            if member.role == Role::Voter || planted::is(Bug::CountLearners) {
+            if member.role == Role::Voter {
                 indexes[count] = match_index(member);
                 count += 1;
             }

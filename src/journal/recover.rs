@@ -15,9 +15,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
-use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, MemberId, NodeId, PAGE};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Index, MemberId, NodeId, PAGE};
 
 use crate::layout::{BatchLocation, Params, STATE_SLOTS, Segment, page_count};
 use crate::log::{Log, LogEntry, Slot, SlotState};
@@ -117,9 +116,6 @@ pub fn open(
     let mut next = superblock.successor();
     next.hard_state.boot = next.hard_state.boot.next(random);
     next.hard_state.commit = log.commit;
-    if planted::is(Bug::PromiseAtOpen) {
-        (next.hard_state.promised, next.hard_state.vote) = (Epoch(next.hard_state.promised.0 + 1), None);
-    }
     next.begin_era(log.last_index());
     next.watermark = log.watermark();
     next.recycled_index = log.start().index;
@@ -144,9 +140,7 @@ fn plan_recovery(
     owner: ExpectedOwner,
     trust_frames: bool,
 ) -> Result<RecoveryPlan, OpenError> {
-    if !planted::is(Bug::ReadBeforeLanded) {
-        disk.wait_for_prior_writes()?;
-    }
+    disk.wait_for_prior_writes()?;
     let files = disk.files()?;
     let length = |file: File| files.iter().find(|(name, _)| *name == file).map(|(_, length)| *length);
     match length(File::Superblock) {
@@ -286,9 +280,6 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         let mut verdict = Verdict { start: base, ..Verdict::default() };
         self.classify_below_base(base, &mut verdict);
         self.classify_above_base(base, &mut verdict)?;
-        if planted::is(Bug::NackCorruptSlot) {
-            while verdict.entries.pop_if(|entry| !entry.slot.is_present()).is_some() {}
-        }
         Ok(verdict)
     }
 
@@ -328,7 +319,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         loop {
             let is_expected = index <= self.scan.last_index;
             let record = self.scan.records.get(&index).copied();
-            let is_in_window = index.0 <= watermark.0 + window_batches || planted::is(Bug::IgnoreWatermark);
+            let is_in_window = index.0 <= watermark.0 + window_batches;
             let intact_record = match record {
                 Some(record) if self.continues_chain(&record.header, chain, index) && self.is_body_intact(&record) => {
                     Some(record)
@@ -347,11 +338,11 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                 return Ok(());
             } else {
                 let is_covered = is_sole_voter && index <= self.snapshot_index;
-                let torn = index > watermark && !is_covered || planted::is(Bug::IgnoreWatermark);
+                let torn = index > watermark && !is_covered;
                 let has_own_frame = record.is_some_and(|record| self.has_own_frame(&record));
                 // A batch is acknowledged only after both its body and its frame are durable. If its frame is intact, it may have
                 // been acknowledged, so only a sole voter may truncate it.
-                if (torn && is_in_window && (!has_own_frame || is_sole_voter)) || planted::is(Bug::CutAtFirstBadSum) {
+                if torn && is_in_window && (!has_own_frame || is_sole_voter) {
                     let slots = self.scan.last_index.0 - index.prev().0;
                     verdict.truncation =
                         Some(Truncation { after: index.prev(), slots, had_intact_frame: has_own_frame });
@@ -384,7 +375,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     }
 
     fn continues_chain(&self, header: &BatchHeader, chain: Option<Chain>, index: Index) -> bool {
-        header.index == index && (chain.is_none_or(|chain| chain == header.prev) || planted::is(Bug::SkipChainCheck))
+        header.index == index && chain.is_none_or(|chain| chain == header.prev)
     }
 
     /// Whether the body on disk matches `record`. Configuration batches are always read, because startup needs them and nothing
@@ -395,7 +386,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
             return true;
         }
         let disk_header = self.verify_body(record.header.index, record.location);
-        disk_header.is_some_and(|header| header == record.header || planted::is(Bug::SkipPositionCheck))
+        disk_header.is_some_and(|header| header == record.header)
     }
 
     /// Returns the header of the intact batch at `location`, if the batch belongs to this cluster and the slot belongs to
@@ -421,9 +412,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         self.candidate_locations(index, verdict).into_iter().find_map(|location| {
             let header = self.verify_body(index, location)?;
             let is_match = self.continues_chain(&header, chain, index)
-                && (expected_chain.is_none_or(|expected_chain| expected_chain == header.chain)
-                    || planted::is(Bug::SkipChainCheck))
-                && (!self.scan.truncated_chains.contains(&header.chain) || planted::is(Bug::SkipChainCheck));
+                && expected_chain.is_none_or(|expected_chain| expected_chain == header.chain)
+                && !self.scan.truncated_chains.contains(&header.chain);
             is_match.then_some(BatchRecord { header, location, rank: (0, Index(0)) })
         })
     }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Build, Chain, Index, PAGE};
 
@@ -145,19 +144,14 @@ pub(crate) fn scan_log(
     let mut log_scan = LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
     log_scan.eras.insert(superblock.era, superblock.era_start);
     let mut reader = BufferedReader::new(disk);
-    let stop_at_first_gap = planted::is(Bug::EndAtFirstGap);
-    let max_gap = match full_scan {
-        true => u32::MAX,
-        false if stop_at_first_gap => 1,
-        false => GAP_WINDOWS * params.window_batches,
-    };
+    let max_gap = if full_scan { u32::MAX } else { GAP_WINDOWS * params.window_batches };
     // Collect all sequence numbers and eras first, because they determine which frames are still valid.
     let results = files.iter().map(|&file| read_frames(&mut reader, superblock, params, file, max_gap));
     let mut zones = results.collect::<Result<Vec<HeaderZone>, _>>()?;
     let max_sequence = zones.iter().map(|zone| zone.scan.sequence).max().unwrap_or_default();
     for i in 0..zones.len() {
         let zone = &zones[i];
-        let is_complete = zone.end == params.header_slots || stop_at_first_gap;
+        let is_complete = zone.end == params.header_slots;
         if !is_complete
             && (zone.scan.sequence == max_sequence || zones.iter().any(|other| other.references_unread_slot_of(zone)))
         {

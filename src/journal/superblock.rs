@@ -5,7 +5,6 @@
 //! is damaged. Writing both copies at once would save a flush, but a torn pair plus one corrupt copy would make the newest
 //! generation ambiguous.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{
     Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, NodeId, PAGE,
@@ -221,10 +220,7 @@ impl Superblock {
 
     /// The two copies that this generation overwrites. They must be written one after the other.
     pub fn target_copies(&self) -> [u16; 2] {
-        let pair = match planted::is(Bug::OverwriteSuperblock) {
-            false => (self.generation % 2) as u16 * 2,
-            true => 0,
-        };
+        let pair = (self.generation % 2) as u16 * 2;
         [pair, pair + 1]
     }
 
@@ -293,9 +289,6 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     }
     let intact_copies = || copies.iter().flatten();
     let damage_error = |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
-    if planted::is(Bug::OldestSuperblock) {
-        return intact_copies().min_by_key(|copy| copy.generation).cloned().ok_or(damage_error("no copy is intact"));
-    }
     let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
     let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
     let newest_count = intact_copies().filter(|copy| *copy == newest).count();

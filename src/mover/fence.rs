@@ -7,7 +7,6 @@
 //! The *seal* is authentication with a password that only this cluster knows. It replaces the fence during reverse replication.
 //! If etcd already uses authentication, the operator closes its client port instead.
 
-use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_realms::kv::ops::alarm;
 use quorate_wire::protobuf::{number_in, put_bytes, put_message, put_number};
@@ -106,11 +105,7 @@ pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
 
 /// Enables authentication on etcd to lock out all other clients. The fence alone would let them read stale data.
 pub async fn seal(shared: &Shared, member: usize) -> Result<()> {
-    if planted::is(Bug::LiftWithoutSeal) {
-        Ok(())
-    } else {
-        call_auth(shared, member, "AuthEnable", ["", ""], IGNORE_NOTHING).await
-    }
+    call_auth(shared, member, "AuthEnable", ["", ""], IGNORE_NOTHING).await
 }
 
 /// Lets all clients write to etcd again.

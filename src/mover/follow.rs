@@ -3,7 +3,6 @@
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::KeyChange;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
 use quorate_wire::protobuf::{bytes_field, number_in};
@@ -114,9 +113,6 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
         for record in repeated_field(&response, EVENTS).map(decode_event) {
             if record.mod_revision == next_position.0 + 1 && next_position.1 > 0 {
                 (complete_revision, next_position) = (next_position.0, (record.mod_revision, 0));
-            }
-            if planted::is(Bug::FollowOverGap) && record.mod_revision > next_position.0 {
-                next_position.0 = record.mod_revision;
             }
             if record.mod_revision != next_position.0 {
                 return Err(format!("{} sent revision {} after {complete_revision}", call.url, record.mod_revision));

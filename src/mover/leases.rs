@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::ReadView;
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_realms::kv::ops::{Grant, Op};
@@ -103,7 +102,7 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
         .filter(|(_, due)| **due <= now)
         .map(|(lease, _)| *lease)
         .collect();
-    if due.is_empty() || planted::is(Bug::LetLeasesLapse) && !shared.move_state().is_following() {
+    if due.is_empty() {
         return Ok(());
     }
     let renewed = renew(shared, shared.best_member()?, &due).await;

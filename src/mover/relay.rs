@@ -5,7 +5,6 @@
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_door::exchange::RelayResult;
 use quorate_realms::kv::move_state::{ForwardedRequest, Phase, QUERY};
 use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, Query, Write};
@@ -136,7 +135,6 @@ impl Relay<'_> {
         let is_copied = || {
             let view = shared.view();
             match view.move_state.switches.wrapping_sub(switches) {
-                0 if planted::is(Bug::AckBeforeCopy) => Some(true),
                 0 => (view.move_state.is_following() && view.revision >= revision && view.compacted >= compacted)
                     .then_some(true),
                 switch_count => Some(switch_count == 1 && revision <= view.move_state.switch_revision),

@@ -2,7 +2,6 @@
 //! its duration.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::move_state::MoveOp;
 
 use crate::mailbox::MoveCommand;
@@ -163,9 +162,9 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         })
         .await?;
         timed_step(shared, "copying the last leases", async {
-            if !planted::is(Bug::SkipLastLeases) {
-                let etcd_leases = leases::copy(shared, member).await?;
-                is_real.then(|| leases::keep_alive(shared, &etcd_leases));
+            let etcd_leases = leases::copy(shared, member).await?;
+            if is_real {
+                leases::keep_alive(shared, &etcd_leases);
             }
             follow::copy_compaction(shared, member).await?;
             match follow::has_same_users(shared, member).await? {
@@ -208,7 +207,7 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         })
         .await?;
         timed_step(shared, &format!("handing over at revision {revision}"), async {
-            let is_same = shared.source_revision(member).await? == revision || planted::is(Bug::WriteWhileReturning);
+            let is_same = shared.source_revision(member).await? == revision;
             if !is_same || verification::verified_connection(shared, member).is_none() {
                 return Err("etcd's data is in doubt; try again after the next proof".into());
             }

@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use paging::Paging;
 use persistence::{Replay, StateLoader};
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
 use quorate_journal::message::Base;
@@ -130,9 +129,6 @@ struct Cursor {
     in_progress: bool,
     /// The offset up to which the commands' data has been prefetched.
     prefetch_offset: usize,
-    /// Whether the command has waited for table pages to be read from disk. Used only by a deliberate bug that tests the
-    /// simulator.
-    has_waited: bool,
 }
 
 impl Apply {
@@ -345,12 +341,10 @@ impl Apply {
                 ApplyIn::Leading(epoch) => {
                     self.clock = None;
                     self.leading_epoch = epoch;
-                    self.is_leader = planted::is(Bug::LeadBeforeOpen) && epoch.is_some();
+                    self.is_leader = false;
                     self.pending_timer_commands = 0;
                     self.unknown_keep_alives.clear();
-                    if self.is_leader {
-                        self.machine.on_become_leader(self.ticks);
-                    } else if epoch.is_some() {
+                    if epoch.is_some() {
                         // Reset the cluster time. The value that this node kept from an earlier epoch may be ahead of the log's.
                         self.ticks = Nanos(0);
                     }
@@ -408,15 +402,12 @@ impl Apply {
     /// applied.
     fn apply_batch(&mut self, batch: &Batch, budget: &mut usize) -> Result<bool, String> {
         let header = batch.header();
-        let mut ctx = ApplyContext {
+        let ctx = ApplyContext {
             index: header.index,
             wall_ms: header.wall_ms,
             ticks: header.ticks,
             ..ApplyContext::default()
         };
-        if planted::is(Bug::ApplyOwnClock) {
-            ctx.wall_ms += u64::from(self.node_id.0);
-        }
         self.ticks = self.ticks.max(header.ticks);
         if let Some(recorded) = self.recorded_batches.as_mut().filter(|_| self.cursor.prefetch_offset == 0) {
             recorded.push(batch.clone());
@@ -506,9 +497,6 @@ impl Apply {
             let capacity = (outcomes.items.len(), outcomes.replies.len());
             let mut message = std::mem::take(outcomes);
             message.index = index;
-            if planted::is(Bug::RepliesBeforeEvents) && !changes.items.is_empty() {
-                tx.send(EdgeOut::Outcomes(std::mem::take(&mut message)));
-            }
             message.changes = changes.clone();
             tx.send(EdgeOut::Outcomes(message));
             // Preallocate the buffers, because the next message is likely to be about as large as this one.

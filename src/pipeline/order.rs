@@ -23,7 +23,6 @@ mod transfers;
 
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Params;
@@ -398,7 +397,7 @@ impl Order {
                 }
                 StoreOut::Repaired { index } => self.replica.on_repaired(now, index),
                 StoreOut::LogReset { .. } => self.replica.on_log_reset(now),
-                StoreOut::RootWritten(root) => self.on_root_written(now, root),
+                StoreOut::RootWritten(root) => self.on_root_written(root),
                 StoreOut::SnapshotSealed { index, verified } => self.on_sealed(now, index, verified),
                 StoreOut::SnapshotWritten { index, slack } => {
                     self.replica.on_part_written(index);
@@ -550,7 +549,6 @@ impl Order {
                 let time = self.replica.cluster_time(now);
                 self.channels.apply.0.send_or_queue(ApplyIn::KeepAlives { from: node_id, time, ids });
             }
-            Some(_) if planted::is(Bug::LoseTouches) => {}
             Some(leader) => self.outbox.push((leader, Msg::KeepAlives { ids })),
             None => {} // Drop the keep-alives: nothing expires while there is no leader.
         }

@@ -20,7 +20,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use ops::{DiskOps, Op};
 use pages::Pages;
 pub use pages::Scrubber;
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
 use quorate_base::{Epoch, Index, Nanos};
 use quorate_journal::message::{StoreIn, StoreOut};
@@ -190,10 +189,6 @@ impl Store {
         };
         // Ignore the completion if its token is stale or the stage has already failed.
         let Some(op) = self.ops.take(token).filter(|_| !self.failed) else { return };
-        let result = match op {
-            Op::Append { .. } | Op::Superblock if planted::is(Bug::ForgiveFailedFlush) => Ok(result.unwrap_or(None)),
-            _ => result,
-        };
         let had_events = std::mem::replace(&mut self.has_events, true);
         match (op, result) {
             // Request a turn only after the last write of a batch, because there is nothing to acknowledge before that.
@@ -247,9 +242,6 @@ impl Store {
             StoreIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
             StoreIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
             StoreIn::SaveHardState(hard_state) => {
-                if planted::is(Bug::MarkBeforeFlush) {
-                    self.outbox.push_back(StoreOut::HardStateSaved(hard_state.clone()));
-                }
                 self.superblock.set_hard_state(hard_state, &self.log, &mut self.ops, disk);
             }
             StoreIn::Truncate { epoch, after } => {
@@ -275,11 +267,7 @@ impl Store {
             }
             StoreIn::Recycle { below } => {
                 let base = self.log.superblock().hard_state.base.index;
-                assert!(
-                    below <= self.superblock.pending_base().unwrap_or(base).next()
-                        || planted::is(Bug::RecycleBeforeSuper),
-                    "recycling above the base"
-                );
+                assert!(below <= self.superblock.pending_base().unwrap_or(base).next(), "recycling above the base");
                 self.recycle_below = below;
             }
             StoreIn::Repair { batch } => {
@@ -314,8 +302,7 @@ impl Store {
     /// Whether the log may be truncated or reset, which requires that no log or superblock write is in flight. A late write could
     /// otherwise overwrite a reused slot.
     fn is_drained(&self) -> bool {
-        let skips_drain = planted::is(Bug::LateWriteOnReusedSlot) || planted::is(Bug::SkipCompletionFence);
-        (skips_drain || self.in_flight.is_empty() && !self.ops.has_log_writes()) && self.superblock.is_idle()
+        self.in_flight.is_empty() && !self.ops.has_log_writes() && self.superblock.is_idle()
     }
 
     /// Recycles the log below `recycle_below`. The new base must be durable first, and no in-flight write may target a freed
@@ -323,18 +310,14 @@ impl Store {
     fn recycle(&mut self) {
         let first_in_flight = self.in_flight.front().map_or(Index(u64::MAX), |entry| entry.index);
         if self.recycle_below > self.log.superblock().hard_state.base.index.next()
-            && !planted::is(Bug::RecycleBeforeSuper)
             || self.recycle_below <= self.log.first_index()
             || self.ops.has_old_segment_writes()
             || self.superblock.is_truncating()
         {
             return;
         }
-        let surplus = u64::from(planted::is(Bug::RecycleTooMuch)) * u64::from(self.log.params().slots());
-        let newest_root = self.pages.newest_root().filter(|_| planted::is(Bug::RecycleToNewestRoot));
-        let (free_before, below) =
-            (self.log.free_bytes(false), newest_root.map_or(self.recycle_below, |root| root.index.next()));
-        self.log.recycle(Index(below.min(first_in_flight).0 + surplus));
+        let free_before = self.log.free_bytes(false);
+        self.log.recycle(self.recycle_below.min(first_in_flight));
         self.snapshots.on_recycled(self.log.free_bytes(false) - free_before);
         self.pages.on_recycled(self.log.free_bytes(false) - free_before);
         if first_in_flight >= self.recycle_below {
@@ -382,18 +365,8 @@ impl Store {
         self.in_flight.push_back(InFlightBatch { index, epoch, bytes, pending_writes: writes.len() });
         self.in_flight_bytes += bytes;
         self.pages.on_appended(batch.block().len() as u64);
-        let frame_position = writes.len() - 1;
-        for (position, write) in writes.into_iter().enumerate() {
-            let mut op = Op::Append { fence: self.fence, index };
-            if position == frame_position && planted::is(Bug::AckWithoutHeader) {
-                op = Op::Watermark(Index(0));
-                self.in_flight.back_mut().expect("inserted above").pending_writes -= 1;
-            }
-            self.ops.write(op, write, disk);
-        }
-        if planted::is(Bug::AckBeforeFlush) {
-            self.written_index = index;
-            self.advance_durable();
+        for write in writes {
+            self.ops.write(Op::Append { fence: self.fence, index }, write, disk);
         }
         Ok(())
     }
@@ -401,7 +374,7 @@ impl Store {
     /// Records a completed write of the batch at `index`. Returns false if that batch still has writes in flight.
     fn on_appended(&mut self, fence: u32, index: Index) -> bool {
         // The log has since been truncated or reset, so this completion is stale.
-        if fence != self.fence && !planted::is(Bug::SkipCompletionFence) {
+        if fence != self.fence {
             return true;
         }
         let Some(front) = self.in_flight.front().map(|entry| entry.index) else { return true };
@@ -409,9 +382,6 @@ impl Store {
         let Some(entry) = position.and_then(|position| self.in_flight.get_mut(position)) else { return true };
         entry.pending_writes = entry.pending_writes.saturating_sub(1);
         let is_complete = entry.pending_writes == 0;
-        if entry.pending_writes == 0 && planted::is(Bug::AckWithGap) {
-            self.written_index = self.written_index.max(index);
-        }
         while self.in_flight.front().is_some_and(|entry| entry.pending_writes == 0) {
             let completed = self.in_flight.pop_front().expect("checked above");
             self.in_flight_bytes -= completed.bytes;
@@ -484,11 +454,6 @@ impl Store {
             if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header())) {
                 self.outbox.push_back(StoreOut::Repaired { index });
             }
-            return;
-        }
-        if planted::is(Bug::RepairInMemory) && self.unknown_slots.remove(&index) {
-            self.log.set_present(index);
-            self.outbox.push_back(StoreOut::Repaired { index });
             return;
         }
         if self.log.matches_slot(&batch) {

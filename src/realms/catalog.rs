@@ -56,7 +56,6 @@ use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_state::{Command, Table, Timers};
 pub use read_ops::execute_read;
 use records::Session;
@@ -182,7 +181,7 @@ impl Realm for Catalog {
         for (id, record_buf) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
             let id = id.to_vec().try_into().map_err(|_| inconsistent("a session's id"))?;
             let session = Session::open(record_buf).ok_or_else(|| inconsistent("a session's record"))?;
-            if session.ttl > 0 && !planted::is(Bug::LoseSpansByLoad) {
+            if session.ttl > 0 {
                 self.timers.set(execution::session_timer_id(&id), Nanos(session.ttl), Nanos(session.renewed_at));
             }
         }

@@ -12,7 +12,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{BootCount, Nanos, NodeId, Origin};
 pub use quorate_protocol::OpenSession;
 use quorate_state::timers::ById;
@@ -230,8 +229,7 @@ impl Session {
             let request = decode_u64(&header[..8])?;
             let len = u32::from_le_bytes(header[8..12].try_into().ok()?);
             let (result, tail) = tail.split_at_checked(if len == LOST_RESULT_LEN { 0 } else { len as usize })?;
-            let slot_number = request + u64::from(planted::is(Bug::ShiftResults));
-            *session.slot_mut(slot_number) = Slot { request, result: result.to_vec(), is_lost: len == LOST_RESULT_LEN };
+            *session.slot_mut(request) = Slot { request, result: result.to_vec(), is_lost: len == LOST_RESULT_LEN };
             rest = tail;
         }
         rest.is_empty().then_some(session)
@@ -300,10 +298,7 @@ impl Core {
 
     fn admit_first(&mut self, origin: Origin, sequence: u64) -> Admission {
         let boots = self.boots(origin.node());
-        let is_fenced = boots.split_last().is_some_and(|(current, earlier)| match planted::is(Bug::FenceByClock) {
-            false => earlier.contains(&origin.boot()),
-            true => origin.boot() < *current,
-        });
+        let is_fenced = boots.split_last().is_some_and(|(_, earlier)| earlier.contains(&origin.boot()));
         if is_fenced {
             self.drops.fenced += 1;
             return Admission::Fenced;
@@ -373,11 +368,7 @@ impl Core {
             self.drops.cached_replies += u64::from(state.slot(request).is_some_and(|slot| slot.request == request));
             return state.find(request);
         }
-        if planted::is(Bug::ServeGoneSession) {
-            RequestState::New
-        } else {
-            RequestState::Rejected(Status::SessionExpired)
-        }
+        RequestState::Rejected(Status::SessionExpired)
     }
 
     /// Like `lookup_request`, but does not renew the session or update the metrics.

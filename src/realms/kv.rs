@@ -49,7 +49,6 @@ pub use import::KvImporter;
 use maintenance::{Maintenance, Retention, alarm};
 use move_state::{MOVE, MoveState};
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_protocol::fast_path;
 use quorate_state::checkpoint::SummaryFn;
 use quorate_state::table::PREFETCH_KEYS_MAX;
@@ -461,7 +460,7 @@ impl Realm for Kv {
     /// user. Leases then need `RENEW`, which checks permissions.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.latest_time = self.latest_time.max(now);
-        (self.auth.is_enabled() && !planted::is(Bug::RenewBeforeRights)) || self.timers.renew(id, now)
+        self.auth.is_enabled() || self.timers.renew(id, now)
     }
 
     fn on_become_leader(&mut self, now: Nanos) {

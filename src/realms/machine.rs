@@ -6,7 +6,6 @@ mod parts;
 use std::sync::Arc;
 
 use quorate_base::checksum::hash128;
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos};
 use quorate_state::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
 use quorate_state::table::{PREFETCH_KEYS_MAX, Table};
@@ -216,7 +215,7 @@ impl Machine {
         let is_exactly_once = realm == RealmId::Kv as u8 && session != 0 && request != 0;
         if !self.is_mid_command {
             // The result of an exactly-once request is replicated state, so every replica must compute it.
-            effects.reset(has_waiter || is_exactly_once && !planted::is(Bug::ResultByWaiter));
+            effects.reset(has_waiter || is_exactly_once);
             if feature > self.max_level {
                 return Err(HaltError::UnsupportedLevel { needed: feature, max_level: self.max_level });
             }
@@ -224,7 +223,7 @@ impl Machine {
                 return Err(HaltError::UnknownCommand { realm, kind });
             }
             let admission = self.core.admit(origin, sequence);
-            if admission != Admission::Accepted && !planted::is(Bug::ApplyTwice) {
+            if admission != Admission::Accepted {
                 return Ok(ApplyResult::Dropped(admission));
             }
             if is_exactly_once {
@@ -241,8 +240,7 @@ impl Machine {
                 }
             }
         }
-        let level = if planted::is(Bug::ApplyOwnLevel) { self.max_level } else { self.core.level() };
-        let ctx = &ApplyContext { level, ..*ctx };
+        let ctx = &ApplyContext { level: self.core.level(), ..*ctx };
         let Some(target) = self.realm_mut(realm) else {
             return Err(HaltError::UnknownCommand { realm, kind });
         };

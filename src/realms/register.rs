@@ -4,7 +4,6 @@
 //! The realm stores the reply to each session's latest request and returns it again for a retry.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_state::checkpoint::SummaryFn;
 use quorate_state::table::ScanRange;
 use quorate_state::{Command, Envelope, PrefetchSet, Table};
@@ -135,7 +134,6 @@ impl Registers {
         let mut key = [b's'; 9];
         key[1..].copy_from_slice(&envelope.session.to_be_bytes());
         if envelope.session != 0
-            && !planted::is(Bug::ForgetRequests)
             && let Some((latest, reply)) = self.tables[0].get(&key).and_then(take_u64)
             && envelope.request <= latest
         {

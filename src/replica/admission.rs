@@ -6,7 +6,6 @@
 //! their newest configuration. Anyone can forge an advertisement, so `claims` verifies it. A removed member that campaigns is
 //! sent the newer configuration.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
 
 use crate::Msg;
@@ -71,9 +70,6 @@ impl Replica {
         if self.is_rejected(sender) {
             return false;
         }
-        if planted::is(Bug::HearStrangers) {
-            return true;
-        }
         if let Some(epoch) = msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_JUMP_MAX)) {
             let promised = self.promised();
             return self.reject(now, sender, || {
@@ -110,8 +106,7 @@ impl Replica {
                 | Msg::LeafRequest { .. }
                 | Msg::LeafResponse { .. }
         );
-        if !is_for_clients && !planted::is(Bug::DeafToNewMembers) && self.admit_new_member(now, sender, msg, is_allowed)
-        {
+        if !is_for_clients && self.admit_new_member(now, sender, msg, is_allowed) {
             return true;
         }
         if is_allowed(self.claimed_role(sender)) {

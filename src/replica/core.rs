@@ -1,6 +1,5 @@
 //! The replica: its state, the dispatch of messages to their handlers, and the work at the end of every step.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
 use quorate_journal::message::{Base, HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder};
@@ -162,7 +161,8 @@ impl Replica {
             promise,
             follower: FollowerState::default(),
             timer: ElectionTimer::new(options.seed),
-            lease_contact: LeaseContact::at_start(if options.timing.lease { now } else { Nanos(0) }),
+            // A restarted node does not know its last contact with a leader, so it assumes contact just now.
+            lease_contact: LeaseContact::new(if options.timing.lease { now } else { Nanos(0) }),
             log,
             commit: hard_state.commit.max(hard_state.base.index).min(disk.durable()),
             disk,
@@ -341,13 +341,6 @@ impl Replica {
 
     pub fn on_truncated(&mut self, now: Nanos, after: Index) {
         self.disk.end_truncate(after);
-        if planted::is(Bug::FillAbsentSlot)
-            && self.leader().is_none()
-            && let (Some(epoch), Some(prev)) = (self.log.epoch(after), self.log.chain(after))
-        {
-            let (cluster, ticks) = (self.options.cluster, self.log.ticks());
-            self.append(BatchBuilder::default().seal(cluster, epoch, after.next(), prev, 0, 0, ticks));
-        }
         self.report_log_end();
         self.finish_step(now);
     }
@@ -366,8 +359,7 @@ impl Replica {
                 | Msg::Membership { .. }
                 | Msg::MembershipRequest
         );
-        let skip_wait = planted::is(Bug::PromiseBeforeFlush);
-        if needs_promise && !skip_wait && !self.promise.is_durable() {
+        if needs_promise && !self.promise.is_durable() {
             self.promise.defer_message(to, msg);
         } else {
             self.effects.push(Effect::Send { to, msg });
@@ -394,10 +386,7 @@ impl Replica {
             let pending_reads: Vec<(MemberId, u64)> = reads.chain(std::mem::take(&mut state.deferred_reads)).collect();
             self.stats.reads_rejected += pending_reads.len() as u64;
             for (_, id) in pending_reads.into_iter().filter(|(from, _)| from.id == self.options.node_id) {
-                self.effects.push(match planted::is(Bug::SkipReadEpoch) {
-                    false => Effect::ReadFailed { id },
-                    true => Effect::ReadReady { id, index: self.commit },
-                });
+                self.effects.push(Effect::ReadFailed { id });
             }
         }
         self.fail_forwarded_reads();

@@ -5,7 +5,6 @@
 //! batches, but never leads. It runs a *resolve-only* election instead, which collects promises in order to recover the slots or
 //! to prove that no node has them.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
 use quorate_journal::Batch;
 
@@ -77,18 +76,12 @@ impl Ballot {
 impl Replica {
     /// The last entry that this node claims in elections.
     pub fn last_entry(&self) -> LastEntry {
-        let mut last_entry = self.log.last_entry(self.promised());
-        let claims_promised_epoch = planted::is(Bug::HistoryBeforeData) && self.follower.verified_index().0 > 0;
-        if claims_promised_epoch || planted::is(Bug::VoteByPromise) {
-            last_entry.epoch = self.promised();
-        }
-        last_entry
+        self.log.last_entry(self.promised())
     }
 
     /// Whether a candidate's log is at least as up to date as the local log.
     fn is_up_to_date(&self, last_entry: LastEntry) -> bool {
-        let local = self.last_entry();
-        last_entry >= local || planted::is(Bug::VoteForShorter) && last_entry.epoch == local.epoch
+        last_entry >= self.last_entry()
     }
 
     /// Whether this node has its complete log and the state at the log's base.
@@ -98,9 +91,7 @@ impl Replica {
 
     /// Whether this node may lead without a state, only to replicate its complete log to a node that has a state.
     fn can_lead_stateless(&self) -> bool {
-        self.log.first_unknown().is_none()
-            && self.data_loss.allows_stateless_leader()
-            && !planted::is(Bug::LeadWithStateOnly)
+        self.log.first_unknown().is_none() && self.data_loss.allows_stateless_leader()
     }
 
     /// Reverts a leader or candidate to follower after a local data loss. This also ends a resolve-only election, because
@@ -261,7 +252,7 @@ impl Replica {
 
     pub(super) fn on_vote(&mut self, now: Nanos, from: MemberId, request: Vote) {
         let Vote { epoch, last_entry, resolve_only, transfer, lost_index } = request;
-        if !self.can_vote() && !planted::is(Bug::VoteAfterWipe) {
+        if !self.can_vote() {
             return; // An earlier incarnation of this node may have voted already.
         }
         let is_lease_bound = self.lease_bound_until(now).is_some() && !transfer;
@@ -271,7 +262,7 @@ impl Replica {
             }
             self.advance_epoch(now, epoch);
         }
-        let is_vote_available = self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
+        let is_vote_available = self.vote().is_none() || self.vote() == Some(from);
         let is_leaderless = matches!(self.state, State::Follower { leader: None });
         // Check the old leader's lease again. Another message may already have raised the epoch, so that the check above was
         // skipped.

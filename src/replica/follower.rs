@@ -1,7 +1,6 @@
 //! The follower. It appends batches that continue its log, truncates batches that conflict with the leader's, and acknowledges
 //! durable batches.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 use quorate_journal::{Batch, flag};
 
@@ -97,9 +96,7 @@ impl Replica {
             }
         }
         // Only the verified prefix is known to match the leader's log, so cap the commit index there.
-        let verified_index =
-            if planted::is(Bug::CommitUnmatched) { self.log.last_index() } else { self.follower.verified_index() };
-        self.advance_commit(commit.min(verified_index));
+        self.advance_commit(commit.min(self.follower.verified_index()));
         if needs_response {
             self.send_append_response();
         }
@@ -133,7 +130,7 @@ impl Replica {
         if prev.index > self.log.last_index() {
             return Err(self.log.last_index());
         }
-        if self.log.chain(prev.index) == Some(prev.chain) || planted::is(Bug::SkipPrevCheck) {
+        if self.log.chain(prev.index) == Some(prev.chain) {
             return Ok(());
         }
         assert!(prev.index > self.commit, "the leader contradicts the committed batch {}", prev.index);
@@ -188,7 +185,7 @@ impl Replica {
         let verified = self.follower.verified_index();
         let received = self.log.first_unknown().map_or(verified, |lost_index| lost_index.prev().min(verified));
         let (epoch, read_round) = (self.promised(), self.follower.read_round());
-        let durable = if planted::is(Bug::AckReceived) { received } else { self.durable().min(received) };
+        let durable = self.durable().min(received);
         let snapshot = self.snapshot_index();
         let lease_ms = self.lease_ms();
         let capacity = self.space.capacity();

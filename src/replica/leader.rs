@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::StoreIn;
 use quorate_journal::{BatchBuilder, flag};
@@ -165,7 +164,7 @@ impl Replica {
         if self.leader_epoch().is_none() {
             return Err(if self.is_leader() { ProposeError::NoCommitInEpoch } else { ProposeError::NotLeader });
         }
-        if self.log.config_index() > self.commit && !planted::is(Bug::TwoChangesAtOnce) {
+        if self.log.config_index() > self.commit {
             return Err(ProposeError::ChangePending);
         }
         if !config.can_follow(self.config()) {
@@ -209,7 +208,7 @@ impl Replica {
         }
         let State::Leader(_) = self.state else { return };
         let last = self.log.last_index();
-        if epoch != self.promised() && !planted::is(Bug::SkipAckEpoch) {
+        if epoch != self.promised() {
             return; // Ignore responses from earlier epochs.
         }
         let election_timeout = self.options.timing.election_timeout;
@@ -236,7 +235,7 @@ impl Replica {
         match peer.mode {
             ReplicationMode::Probing => peer.stream_after(received),
             ReplicationMode::Snapshot(index) if received >= index => peer.stream_after(received),
-            _ if is_behind && now.since(peer.progress_at) > election_timeout && !planted::is(Bug::NeverResend) => {
+            _ if is_behind && now.since(peer.progress_at) > election_timeout => {
                 peer.progress_at = now;
                 peer.probe_from(received.next());
                 self.stats.resends += 1;
@@ -269,7 +268,7 @@ impl Replica {
         if epoch > self.promised() {
             return self.advance_epoch(now, epoch);
         }
-        if !self.is_leader() || epoch != self.promised() || planted::is(Bug::NeverResend) {
+        if !self.is_leader() || epoch != self.promised() {
             return;
         }
         let common_index = self.log.find_conflict_by_epoch(hint, hint_epoch);
@@ -296,9 +295,7 @@ impl Replica {
             if next.is_some_and(|next| next <= self.commit) {
                 continue; // An older configuration need not count committed batches again.
             }
-            let committed_config = &self.log.config_for(self.commit).1;
-            let quorum_config = if planted::is(Bug::CountWrongConfig) { committed_config } else { config };
-            let quorum_index = quorum_config.quorum_index(|member| self.match_index(member));
+            let quorum_index = config.quorum_index(|member| self.match_index(member));
             if position > first && quorum_index < *index {
                 break;
             }
@@ -309,7 +306,9 @@ impl Replica {
                 break;
             }
         }
-        if (new_commit >= start_index || planted::is(Bug::CountOldEpochs)) && new_commit > self.commit {
+        // A later leader may still replace a batch of an older epoch, even if a majority has it. Such a batch therefore commits only
+        // together with a batch of this epoch (Raft, section 5.4.2).
+        if new_commit >= start_index && new_commit > self.commit {
             self.advance_commit(new_commit);
             let State::Leader(state) = &mut self.state else { return };
             for (from, id) in std::mem::take(&mut state.deferred_reads) {

@@ -14,7 +14,6 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Nanos, NodeId};
 
 use crate::core::{Replica, State};
@@ -41,14 +40,6 @@ pub(super) struct LeaseContact {
 impl LeaseContact {
     pub fn new(now: Nanos) -> LeaseContact {
         LeaseContact { time: now, needs_timestamp: true }
-    }
-
-    /// A restarted node does not know its last contact with a leader, so it assumes contact just now.
-    pub fn at_start(now: Nanos) -> LeaseContact {
-        match planted::is(Bug::LeaseForgottenByRestart) {
-            false => LeaseContact::new(now),
-            true => LeaseContact { time: Nanos(0), needs_timestamp: false },
-        }
     }
 }
 
@@ -79,9 +70,6 @@ impl Replica {
     /// The time until which this node must neither campaign nor vote, except in a leadership transfer. `None` if it is not bound.
     pub(super) fn lease_bound_until(&self, now: Nanos) -> Option<Nanos> {
         if !self.is_lease_enabled() {
-            return None;
-        }
-        if self.follower.dead_leader().is_some() && planted::is(Bug::LeaseIgnoresHint) {
             return None;
         }
         let expires_at = self.lease_contact.time.plus(self.options.timing.election_timeout);
@@ -151,9 +139,6 @@ impl Replica {
     /// Ends the lease after a membership change, or `permanently` for a leadership transfer.
     pub(super) fn end_lease(&mut self, permanently: bool) {
         if let State::Leader(state) = &mut self.state {
-            if permanently && planted::is(Bug::LeaseOutlivesTransfer) {
-                return;
-            }
             let revoked = state.lease.revoked || permanently;
             state.lease = Lease { revoked, ..Lease::default() };
             state.next_read_round(); // Responses of former voters to the old round must not renew the lease.

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Chain, Epoch, Index, Membership, Nanos, PAGE};
 use quorate_journal::message::Base;
 use quorate_journal::{Batch, BatchHeader, SlotState};
@@ -182,7 +181,7 @@ impl Log {
         self.unknown.split_off(&after.next());
         self.torn.split_off(&after.next());
         self.repairing.split_off(&after.next());
-        self.configs.retain(|&(config_index, _)| config_index <= after || planted::is(Bug::KeepTruncatedConfig));
+        self.configs.retain(|&(config_index, _)| config_index <= after);
         assert!(!self.configs.is_empty(), "the base's configuration is never cut");
         self.evicted_index = self.evicted_index.min(after);
     }

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Incarnation, Index, Member, Nanos, NodeId};
 use quorate_journal::Batch;
 
@@ -96,19 +95,9 @@ impl Peer {
 
     /// Resets the replication progress for a new epoch or incarnation.
     pub fn reset(&mut self, next_index: Index, now: Nanos) {
-        let match_index = if planted::is(Bug::KeepMatches) { self.match_index } else { Index(0) };
         let Peer { connected, incarnation, capacity, rtt, .. } = *self;
         let received = next_index.prev();
-        *self = Peer {
-            connected,
-            incarnation,
-            capacity,
-            rtt,
-            next_index,
-            received,
-            match_index,
-            ..Peer::new(self.id, now)
-        };
+        *self = Peer { connected, incarnation, capacity, rtt, next_index, received, ..Peer::new(self.id, now) };
     }
 
     /// Returns to probing at `next_index`, to find where the logs match.

@@ -1,7 +1,6 @@
 //! Linearizable reads, as in Raft's ReadIndex. A read's index is the commit index at its arrival. The read is released once a
 //! quorum or the lease confirms that this node was still the leader at that time.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
 
 use crate::Msg;
@@ -54,13 +53,11 @@ impl Replica {
     pub(super) fn enqueue_read(&mut self, now: Nanos, from: MemberId, id: u64) {
         let commit = self.commit;
         let State::Leader(state) = &mut self.state else { return };
-        if commit < state.start_index && !planted::is(Bug::ReadBeforeOpen) {
+        if commit < state.start_index {
             return state.deferred_reads.push((from, id)); // The commit index may still miss commits of earlier epochs.
         }
         // One read round serves all reads that arrive before it is sent.
-        if !planted::is(Bug::CountEarlyProbes) {
-            state.next_read_round();
-        }
+        state.next_read_round();
         state.reads.push_back(PendingRead { from, id, read_round: state.read_round, index: commit, received_at: now });
     }
 
@@ -118,7 +115,7 @@ impl Replica {
             }
             // The lease applies only if `now` was taken after the read arrived.
             let has_lease = has_lease && now > read.received_at;
-            let is_confirmed = read.read_round <= requester.1 || has_lease || planted::is(Bug::ReadWithoutQuorum);
+            let is_confirmed = read.read_round <= requester.1 || has_lease;
             lease_reads += has_lease as u64;
             if is_confirmed {
                 ready.push(*read);

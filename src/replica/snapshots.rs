@@ -1,6 +1,5 @@
 //! This node's own snapshots: which to keep, when the log below them may be recycled, and which to offer to a lagging member.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
 use quorate_journal::message::Base;
 
@@ -47,9 +46,7 @@ impl Replica {
     /// The index of the newest verified snapshot that would be usable after a crash. The durable log must reach the snapshot,
     /// which a slow disk can delay. A full log waives this rule, because only a snapshot can free space.
     pub fn snapshot_index(&self) -> Index {
-        let is_usable = |snapshot: &Base| {
-            snapshot.index <= self.durable() || self.space.is_full() || planted::is(Bug::SnapshotBeforeLog)
-        };
+        let is_usable = |snapshot: &Base| snapshot.index <= self.durable() || self.space.is_full();
         self.snapshots.newest(is_usable).map_or(Index(0), |snapshot| snapshot.index)
     }
 
@@ -105,9 +102,6 @@ impl Replica {
     pub fn begin_loading(&mut self, newest: Index) {
         self.snapshots.begin_loading();
         self.commit = self.commit.max(newest.min(self.durable()));
-        if planted::is(Bug::DebrisUnread) {
-            self.drop_leftovers(self.log.base().index);
-        }
     }
 
     /// Called when the state has loaded from a local snapshot at or after the log's base. Deletes the leftover snapshots.
@@ -203,7 +197,6 @@ impl Replica {
         obsolete.sort();
         obsolete.dedup();
         obsolete.retain(|&older| older.0 > 0 && older < index);
-        obsolete.extend(planted::is(Bug::PurgeLastSnapshot).then_some(index));
         obsolete
     }
 

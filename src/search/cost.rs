@@ -12,13 +12,13 @@ mod search;
 mod sizes;
 mod weights;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_base::planted::Bug;
 use quorate_harness::Protocol;
 use quorate_harness::fixture::MEMORY_BYTES;
 
+use crate::planted;
 use search::Search;
 
 #[derive(clap::Args)]
@@ -43,9 +43,6 @@ pub struct Args {
     /// The largest length or count. The default exceeds the largest request of every protocol
     #[arg(long, default_value_t = 4 << 20)]
     size_max: usize,
-    /// Plant this bug, and succeed only if it is found
-    #[arg(long, value_parser = PlantedDefect::parse)]
-    bug: Option<PlantedDefect>,
     /// Report only findings whose call and rule match this pattern. It does not guide the search
     #[arg(long)]
     only: Option<regex::Regex>,
@@ -63,30 +60,6 @@ impl Args {
     }
 }
 
-/// A bug of `base/planted.rs`, or a defect that `tests/planted` has put into a copy of the sources.
-#[derive(Clone)]
-pub enum PlantedDefect {
-    Bug(Bug),
-    SourceEdit(String),
-}
-
-impl PlantedDefect {
-    fn parse(name: &str) -> Result<PlantedDefect, &'static str> {
-        match Path::new(env!("CARGO_MANIFEST_DIR")).join("../../planted").join(name).is_file() {
-            true => Ok(PlantedDefect::SourceEdit(name.into())),
-            false => crate::parse_bug(name).map(PlantedDefect::Bug),
-        }
-    }
-
-    fn enable(&self) {
-        match self {
-            PlantedDefect::Bug(bug) => quorate_base::planted::choose(Some(*bug)),
-            // SAFETY: only one thread of the cost search runs at a time.
-            PlantedDefect::SourceEdit(name) => unsafe { std::env::set_var("QUORATE_PLANTED", name) },
-        }
-    }
-}
-
 pub fn run(args: &Args) -> Result<(), String> {
     // As in the server, freed memory stays in the process. Otherwise page faults dominate the time of large requests.
     #[cfg(target_env = "gnu")]
@@ -94,11 +67,13 @@ pub fn run(args: &Args) -> Result<(), String> {
         // SAFETY: the call takes no pointers, and no other thread runs.
         unsafe { libc::mallopt(parameter, bytes) };
     }
+    // A planted bug must not affect the preparation of a node.
+    planted::set_enabled(false);
     let findings = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
-    match (findings, &args.bug) {
-        (0, None) | (1.., Some(_)) => Ok(()),
-        (0, Some(_)) => Err("the planted bug was not found; try more --secs".into()),
-        (_, None) => Err(format!("the {findings} inputs above break a rule of src/search/README.md")),
+    match (findings, planted::is_selected()) {
+        (0, false) | (1.., true) => Ok(()),
+        (0, true) => Err("the planted bug was not found; try more --secs".into()),
+        (_, false) => Err(format!("the {findings} inputs above break a rule of src/search/README.md")),
     }
 }
 
@@ -107,7 +82,7 @@ fn replay(args: &Args) -> Result<usize, String> {
     // Replay the given recordings completely. Corpus recordings stop at a work limit.
     let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
-        let turns = corpus::read(&path)?.turns(args.bug.as_ref(), count, args.limit());
+        let turns = corpus::read(&path)?.turns(count, args.limit());
         let longest = turns.iter().max_by_key(|turn| turn.cpu).copied().unwrap_or_default();
         let peak = turns.iter().map(|turn| turn.peak).max().unwrap_or(0);
         let total: Duration = turns.iter().map(|turn| turn.cpu).sum();

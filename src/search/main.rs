@@ -4,12 +4,12 @@ mod cluster;
 mod cost;
 mod moves;
 mod permissions;
+mod planted;
 mod siege;
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use quorate_base::planted::{self, Bug};
 
 #[global_allocator]
 static ALLOCATOR: quorate_harness::heap::CountingAllocator = quorate_harness::heap::CountingAllocator;
@@ -26,22 +26,10 @@ enum Command {
     Siege(siege::Args),
 }
 
-fn parse_bug(name: &str) -> Result<Bug, &'static str> {
-    match planted::ENABLED {
-        true => Bug::from_name(name).ok_or("no such bug; src/base/planted.rs lists them"),
-        false => Err("this build has no planted bugs; build with --features planted"),
-    }
-}
-
-/// Calls `run` on a new thread with `bug` planted. A seed is reproducible only on a new thread, because each thread caches
-/// compiled patterns, and a cache hit leaves a node more of its turn budget.
-fn on_new_thread<R: Send>(bug: Option<Bug>, run: impl FnOnce() -> R + Send) -> R {
-    let run_with_bug = || {
-        planted::choose(bug);
-        run()
-    };
-    std::thread::scope(|scope| scope.spawn(run_with_bug).join())
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+/// Calls `run` on a new thread. A seed is reproducible only on a new thread, because each thread caches compiled patterns, and a
+/// cache hit leaves a node more of its turn budget.
+fn on_new_thread<R: Send>(run: impl FnOnce() -> R + Send) -> R {
+    std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn main() -> ExitCode {

@@ -11,14 +11,13 @@ use std::time::Duration;
 use clients::Client;
 use movers::Movers;
 use oracle::Oracle;
-use quorate_base::planted::Bug;
 use quorate_base::{Nanos, Rng};
 use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::{MoveState, Phase};
 
 use crate::cluster::simulated::SimCluster;
 use crate::cluster::{Cluster, INITIAL_NODES, Settings};
-use crate::{on_new_thread, parse_bug};
+use crate::on_new_thread;
 
 /// Indexes into `World::clusters`.
 const SOURCE: usize = 0;
@@ -41,9 +40,6 @@ pub struct Args {
     /// Print commands, faults and phases.
     #[arg(long)]
     trace: bool,
-    /// Plant this bug in the server. Needs a build with the feature `planted`.
-    #[arg(long, value_parser = parse_bug)]
-    bug: Option<Bug>,
 }
 
 /// Event counts by label.
@@ -52,7 +48,7 @@ type Stats = BTreeMap<String, u64>;
 pub fn run(args: &Args) -> Result<(), String> {
     let mut stats = Stats::new();
     for seed in args.seed..args.seed + args.seeds {
-        let result = on_new_thread(args.bug, || World::new(seed, args.trace, &mut stats)?.run());
+        let result = on_new_thread(|| World::new(seed, args.trace, &mut stats)?.run());
         result.map_err(|error| format!("{error}\n  to repeat the run, pass --seed {seed} --trace"))?;
     }
     stats.iter().for_each(|(label, count)| println!("{count:>9} {label}"));

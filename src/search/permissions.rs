@@ -16,13 +16,12 @@ use std::time::{Duration, Instant};
 
 pub use coverage::Coverage;
 use protocols::Protocol;
-use quorate_base::planted::Bug;
 pub use search::Search;
 pub use secrets::Scanner;
 
 use crate::cluster::processes::ProcessCluster;
 use crate::cluster::simulated::SimCluster;
-use crate::{on_new_thread, parse_bug};
+use crate::{on_new_thread, planted};
 
 /// The members that remain after the setup.
 pub const MEMBERS: [u8; 3] = [1, 2, 3];
@@ -47,9 +46,6 @@ pub struct Args {
     /// Use only these protocols.
     #[arg(long, value_delimiter = ',')]
     protocol: Vec<Protocol>,
-    /// Plant this bug in the server. Needs a build with the feature `planted`.
-    #[arg(long, value_parser = parse_bug)]
-    bug: Option<Bug>,
 }
 
 /// Whether a search that should last `seconds` may stop.
@@ -63,9 +59,9 @@ pub fn run(args: Args) -> Result<(), String> {
     let result = match &args.server {
         None => search_simulated(&args, &mut coverage),
         Some(server) => {
-            let mut cluster = ProcessCluster::new(server, &fixture::settings(), args.bug)?;
+            let mut cluster = ProcessCluster::new(server, &fixture::settings())?;
             let result = search_processes(&mut cluster, &args, &mut coverage);
-            result.map_err(|error| if args.bug.is_some() { error } else { cluster.keep_files(error) })
+            result.map_err(|error| if planted::is_selected() { error } else { cluster.keep_files(error) })
         }
     };
     println!("{coverage}");
@@ -78,7 +74,7 @@ pub fn run(args: Args) -> Result<(), String> {
 fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> {
     let started = Instant::now();
     for seed in args.seed.. {
-        let digest = on_new_thread(args.bug, || simulate(seed, ROUNDS, &args.protocol, coverage))
+        let digest = on_new_thread(|| simulate(seed, ROUNDS, &args.protocol, coverage))
             .map_err(|error| format!("{error}\n  to repeat the run, pass --seed {seed}"))?;
         println!("seed {seed}: all members have the digest {digest:032x}");
         if should_stop(started, args.seconds, coverage) {
@@ -120,7 +116,7 @@ mod tests {
     fn the_same_seed_gives_the_same_run() {
         let run = || {
             let mut coverage = Coverage::default();
-            (on_new_thread(None, || simulate(2, 2, &[], &mut coverage)).unwrap(), coverage)
+            (on_new_thread(|| simulate(2, 2, &[], &mut coverage)).unwrap(), coverage)
         };
         assert_eq!(run(), run());
     }

@@ -38,7 +38,7 @@ pub struct Args {
 
 pub fn run(args: Args) -> Result<(), String> {
     let (started, mut coverage) = (Instant::now(), Coverage::default());
-    let mut cluster = ProcessCluster::new(&args.server, &fixture::settings(), None)?;
+    let mut cluster = ProcessCluster::new(&args.server, &fixture::settings())?;
     let result = run_siege(&mut cluster, &args, &mut coverage);
     println!("{coverage}");
     result.map_err(|error| cluster.keep_files(format!("after {:.1?}: {error}", started.elapsed())))?;

@@ -1,7 +1,5 @@
 //! Runs one seed and collects its result.
 
-use quorate_base::planted::Bug;
-
 use crate::stats::Stats;
 use crate::world::World;
 
@@ -25,21 +23,6 @@ pub enum Scenario {
     Outsiders,
     /// Clients of all doors use each node from the moment it starts.
     FirstSeconds,
-}
-
-impl Scenario {
-    /// The kind of world that can expose this bug.
-    pub fn for_bug(bug: Bug) -> Scenario {
-        match bug {
-            _ if bug.needs_zk_sessions() => Scenario::Sessions,
-            _ if bug.needs_realms() => Scenario::Realms,
-            _ if bug.needs_etcd_clients() => Scenario::Etcd,
-            _ if bug.needs_consul_clients() => Scenario::Consul,
-            Bug::HearStrangers | Bug::DeafToNewMembers => Scenario::Outsiders,
-            Bug::ForgetDecided => Scenario::FirstSeconds,
-            _ => Scenario::Plain,
-        }
-    }
 }
 
 #[derive(Clone, Debug)]

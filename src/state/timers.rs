@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 
 /// A map by id. It is sorted, because nothing here may depend on the seed of a hash function.
 pub type ById<T> = BTreeMap<u64, T>;
@@ -81,9 +80,6 @@ impl Timers {
     /// Restarts all timers at the start of an epoch. Renewal times are capped at `now`, because this node's clock in an earlier
     /// epoch may have been ahead of the current cluster time.
     pub fn restart_all(&mut self, now: Nanos) {
-        if planted::is(Bug::RestartNoTimers) {
-            return;
-        }
         self.leader_since = now;
         let restart = |(&id, timer): (&u64, &mut Timer)| {
             (timer.renewed_at, timer.is_expiring) = (timer.renewed_at.min(now), false);
@@ -110,9 +106,6 @@ impl Timers {
                 continue;
             };
             let deadline = self.deadline(timer);
-            if planted::is(Bug::ExpireOnlyHeard) && timer.renewed_at < self.leader_since {
-                continue;
-            }
             if deadline > now {
                 self.queue.push(Reverse((deadline, id, generation)));
                 continue;

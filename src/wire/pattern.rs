@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use regex::{Captures, Error, Regex, RegexBuilder};
 
 /// The maximum length of a pattern, in bytes.
@@ -49,9 +48,6 @@ thread_local! {
 
 /// Compiles a pattern or finds it in the cache. The error text is meant for the client.
 pub fn compile(text: &str) -> CompileResult {
-    if planted::is(Bug::UnboundedPatterns) {
-        return Regex::new(text).map(|regex| Pattern(regex.into())).map_err(|error| error.to_string());
-    }
     if text.len() > PATTERN_LEN_MAX {
         return Err(TOO_LARGE.into());
     }

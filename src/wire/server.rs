@@ -10,7 +10,6 @@ use std::borrow::Cow;
 
 use memory::MemoryMeter;
 pub use memory::MemoryUsage;
-use quorate_base::planted::{self, Bug};
 use split::split_data_frame;
 
 use super::DecodeError;
@@ -366,9 +365,6 @@ impl<C> Server<C> {
     /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `window_delta_max` cannot rule
     /// that out.
     fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
-        if planted::is(Bug::WindowPerStream) {
-            self.window_delta_max = self.streams.iter().fold(0, |limit, stream| limit.max(stream.window_delta));
-        }
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
             self.stream_scans += 1;

@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 use events::Hit;
 pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
-use quorate_base::planted::{self, Bug};
 use quorate_base::{ConnId, work};
 use quorate_realms::kv::ops::{self, EventGroup, Record};
 use quorate_realms::reply::{Reply, Status};
@@ -195,11 +194,10 @@ impl Watches {
         if self.ranges.len() >= WATCHES_MAX || watch_set.entries.len() >= WATCHES_PER_CONN_MAX {
             return false;
         }
-        let skipped = u64::from(planted::is(Bug::ResumeBehind) && request.revision > 0);
         let watch = Watch {
             conn: cx.conn,
             watch_id,
-            next_revision: request.revision + skipped,
+            next_revision: request.revision,
             sub_revision: request.sub_revision,
             with_previous: request.with_previous,
             user: request.user,
@@ -383,7 +381,7 @@ impl Watches {
     /// Makes the watch live if it has passed `revision`, the store's revision in the last response. Otherwise reads more history.
     fn advance<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, handle: Handle, revision: u64) {
         let watch = self.watch_mut(handle);
-        if watch.next_revision > revision || (watch.next_revision > 1 && planted::is(Bug::LiveTooSoon)) {
+        if watch.next_revision > revision {
             watch.state = WatchState::Live;
         } else {
             let watch_id = watch.watch_id;
@@ -461,9 +459,6 @@ impl Watches {
 
     /// After a snapshot has replaced the state, makes all live watches read the skipped changes from history.
     pub fn resync_all<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
-        if planted::is(Bug::JumpUntold) {
-            return;
-        }
         let handles: Vec<(Handle, u64)> =
             self.ranges.iter().map(|(handle, watch)| (handle, watch.next_revision)).collect();
         handles.into_iter().for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));

@@ -1,6 +1,5 @@
 //! `/v1/health/`: checks, and service instances with their checks.
 
-use quorate_base::planted::{self, Bug};
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::{Check, Node, Service};
 use quorate_realms::catalog::tables::{TableId, key};
@@ -73,10 +72,7 @@ pub fn state(request: &Request, context: &Context<'_>, state: &State, reply: &mu
 
 pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing service name")?;
-    let index = match planted::is(Bug::IndexByRows) {
-        true => state.instances(name).map(|(_, service)| service.modify).max().unwrap_or(0),
-        false => state.health_index(name),
-    };
+    let index = state.health_index(name);
     ready!(reply.block_on(request, index, &[Notification::Service(&key(&[name]))]));
     let only_passing = match request.param("passing").as_deref() {
         None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => false,

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_base::checksum::hash128;
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, NodeId};
 use quorate_door::probe::AddressPolicy;
 use quorate_door::{ClusterView, Consistency, Cx, SessionAccess};
@@ -237,7 +236,7 @@ impl Maintainer {
         for (key, check) in state.checks_after(&start_key).take(CHECKS_PER_TURN) {
             count += 1;
             let (node, _) = split_key(&key);
-            let is_local = |owner: &&str| *owner == self.local_name || planted::is(Bug::ProbeAll);
+            let is_local = |owner: &&str| *owner == self.local_name;
             if !check.probe.is_empty() && owners(&servers, node, check.id).iter().flatten().any(is_local) {
                 self.track(now, config, &scan, &key, &check);
                 scan.assigned.insert(key.clone());

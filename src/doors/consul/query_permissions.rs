@@ -1,7 +1,6 @@
 //! Permissions on prepared queries. As in Consul, rules apply to a query's name. An unnamed query is omitted from lists but can
 //! be read by id. A query's token is shown only to callers who may write ACLs.
 
-use quorate_base::planted::{self, Bug};
 use quorate_realms::catalog::records::{Id, Query};
 use quorate_realms::catalog::rules::{Access, Resource};
 use serde_json::{Map, Value};
@@ -41,7 +40,6 @@ pub fn check_write(context: &Context<'_>, query: &Query<'_>) -> Result<(), ApiEr
 /// Redacts the query's token unless the caller may see it. Returns whether it was redacted.
 pub fn redact_token(context: &Context<'_>, fields: &mut Map<String, Value>) -> bool {
     match fields.get_mut("Token") {
-        _ if planted::is(Bug::ShowQueryToken) => false,
         Some(Value::String(token)) if !token.is_empty() && !context.can_read_secrets() => {
             *token = REDACTED.into();
             true

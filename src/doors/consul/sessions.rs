@@ -1,6 +1,5 @@
 //! `/v1/session/`: Consul sessions, which hold locks on keys.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_realms::catalog::fields::FieldWriter;
 use quorate_realms::catalog::ops::Op;
@@ -71,7 +70,7 @@ pub fn with_session<T>(
     // As in Consul, a session lives for twice its TTL. Clients rely on this.
     Ok(f(Session {
         node,
-        ttl: if planted::is(Bug::SessionAsAsked) { lifetime.0 } else { 2 * lifetime.0 },
+        ttl: 2 * lifetime.0,
         lock_delay: delay.min(LOCK_DELAY_MAX),
         delete_keys,
         checks: &checks.ids,

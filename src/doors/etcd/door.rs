@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::exchange::ToMover;
@@ -126,10 +125,7 @@ impl Door for Etcd {
         }
         while !self.orphaned_keys.is_empty() && sessions.has_budget(0) {
             let Some(orphan) = self.orphaned_keys.pop() else { break };
-            sessions.with_door_context(|cx| match planted::is(Bug::CleanUpAsServer) {
-                true => orphan.remove_as_server(cx),
-                false => orphan.remove(cx),
-            });
+            sessions.with_door_context(|cx| orphan.remove(cx));
         }
         let has_jwt = self.config.jwt.is_some();
         for (caller, hash) in self.passwords.take_results(self.edge_index) {

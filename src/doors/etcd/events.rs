@@ -1,12 +1,11 @@
 //! Routes a session's events: client input, replies of the realms, and timers.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{ConnId, Nanos};
 use quorate_door::{Consumed, Cx, Outcome, ReadResult, StopReason, watch};
 use quorate_wire::http2::PREFACE;
 use quorate_wire::server::Event;
 
-use crate::codec::grpc::{self, NO_LEADER, TIMED_OUT, code, rpc_error};
+use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};
 use crate::codec::methods::RequestHeaders;
 use crate::config::LEVEL;
@@ -128,7 +127,6 @@ impl Session {
         }
         let result = match reply {
             Some(reply) => self.on_write_reply(door, cx, stream, token & TOKEN_LOGIN != 0, reply),
-            None if planted::is(Bug::UnknownRefused) => Err(grpc::KEY_NOT_FOUND),
             None => Err(TIMED_OUT),
         };
         if let Err(rejection) = result {

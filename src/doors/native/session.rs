@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::net::IpAddr;
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
 use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
 use quorate_realms::kv;
@@ -167,7 +166,7 @@ impl Session {
         };
         self.has_hello = true;
         self.is_resumed = hello.session != 0;
-        self.min_revision = if planted::is(Bug::ForgetSeen) { 0 } else { hello.last_seen_revision };
+        self.min_revision = hello.last_seen_revision;
         self.attach(door, cx, hello.session, hello.ttl_ms);
         let welcome = Welcome { body_max: wire::BODY_MAX }.encode();
         wire::put_frame(cx.out(), ResponseKind::Welcome as u8, request, &welcome);

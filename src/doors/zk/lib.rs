@@ -43,7 +43,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use local_sessions::LocalSessionMode;
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_door::{
@@ -274,9 +273,6 @@ impl Zk {
                 self.recipients.sort_unstable();
                 self.recipients.dedup();
             }
-            if planted::is(Bug::ForgetOneWatch) && self.recipients.len() > 1 {
-                self.recipients.pop();
-            }
             if !self.recipients.is_empty() {
                 self.edge_stats().events.add(self.recipients.len() as u64);
                 self.update_watch_stats();
@@ -292,7 +288,7 @@ impl Zk {
             }
             self.recipients.pop();
             sessions.with_session(conn, |session, cx| {
-                if planted::is(Bug::TellTheBarred) || acl::allows(acl, perm::READ, session.ids()) {
+                if acl::allows(acl, perm::READ, session.ids()) {
                     session.out(cx).extend_from_slice(&self.event);
                 }
             });

@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use quorate_door::{Cx, PENDING_LISTS_MAX, RevokedViews};
 use quorate_realms::tree::ReadView;
 use quorate_realms::{Progress, QueryBudget};
@@ -36,8 +35,8 @@ impl Session {
     /// The buffer for output to the client. During a long read, this is the queue behind its response.
     pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
         match self.last_long_read() {
-            Some(read) if !planted::is(Bug::OvertakeLongRead) => &mut read.queued_output,
-            _ => cx.out(),
+            Some(read) => &mut read.queued_output,
+            None => cx.out(),
         }
     }
 

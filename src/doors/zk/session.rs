@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
 use quorate_realms::tree::acl::{AuthIdSet, AuthIds, Scheme};
@@ -337,8 +336,7 @@ impl Session {
     fn issue(&mut self, cx: &mut Cx<'_>, opcode: i32, record: &[u8], is_scan: bool) -> RequestState {
         let class = self.class_of(opcode);
         if self.in_flight == 0 {
-            let is_planted_bug = class == RequestClass::Quorum && planted::is(Bug::LocalSync);
-            self.in_flight_class = if is_planted_bug { RequestClass::Read } else { class };
+            self.in_flight_class = class;
         }
         self.in_flight += 1;
         self.in_flight_lists += u32::from(is_list(opcode));

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::planted::{self, Bug};
 use quorate_door::Cx;
 use quorate_realms::tree::jute::{Reader, Write, strings};
 use quorate_realms::tree::ops::{code, op};
@@ -117,19 +116,14 @@ impl Session {
             let Ok(vector) = reader.string_vector() else { return };
             for path in strings(vector) {
                 match missed.next() {
-                    missed_event
-                        if planted::is(Bug::MissedUntold) || matches!(missed_event, None | Some(&event::NONE)) =>
-                    {
+                    None | Some(&event::NONE) => {
                         cx.spend(WATCH_COST);
                         door.watches.add(kind, path, cx.conn, modes);
                         if modes == mode::PERSISTENT {
                             door.watches.add(WatchKind::Child, path, cx.conn, modes);
                         }
                     }
-                    missed_event => {
-                        let event_type = *missed_event.unwrap_or(&event::NONE);
-                        wire::write_event(self.out(cx), -1, event_type, path);
-                    }
+                    Some(&event_type) => wire::write_event(self.out(cx), -1, event_type, path),
                 }
             }
         }

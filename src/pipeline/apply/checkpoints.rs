@@ -1,7 +1,6 @@
 //! Starts checkpoints, and runs a bounded amount of checkpoint, transfer and paging work in each turn of the apply stage.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_realms::machine::CHECKPOINT_LEVEL;
 
 use super::Apply;
@@ -16,7 +15,7 @@ impl Apply {
     }
 
     pub(super) fn uses_checkpoints(&self) -> bool {
-        self.machine.core().level() >= CHECKPOINT_LEVEL || planted::is(Bug::PagesTooEarly)
+        self.machine.core().level() >= CHECKPOINT_LEVEL
     }
 
     /// Whether committed batches that were in the log at startup have yet to be applied.

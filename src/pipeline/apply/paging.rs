@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos, NodeId};
 use quorate_state::checkpoint::{EvictionCursor, Preloader};
 use quorate_state::{Command, PrefetchSet};
@@ -111,9 +110,7 @@ impl Apply {
         }
         prefetch.clear();
         let is_exact = self.machine.request_leaves(command, prefetch);
-        let skips_check =
-            planted::is(Bug::EvictWanted) && std::mem::replace(&mut self.cursor.has_waited, !prefetch.is_empty());
-        if !prefetch.is_empty() && !skips_check {
+        if !prefetch.is_empty() {
             *last_miss_index = self.applied.max(*last_miss_index);
             pager.request_urgent(Some(Waiter::Command), prefetch);
             return None;
@@ -351,7 +348,7 @@ impl Apply {
         let prefetch = &mut self.paging.prefetch;
         let next_command =
             self.queue.front().and_then(|batch| Command::decode(&mut &batch.body()[self.cursor.offset..]));
-        if let Some(command) = next_command.filter(|_| !planted::is(Bug::EvictWanted)) {
+        if let Some(command) = next_command {
             self.machine.request_leaves(&command, prefetch);
         }
         if let Some((reads, index)) = self.reads.current.as_ref().filter(|(reads, index)| *index < reads.items.len()) {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Block, Index, Nanos, Origin};
 use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
@@ -107,11 +106,9 @@ impl Apply {
             }
             self.begin_checkpoint();
         } else if is_requested && self.snapshot_writer.is_none() {
-            let stale = planted::is(Bug::SnapshotWrongIndex) && self.queue.len() > 1;
-            let (total_bytes, freeze_index) =
-                (self.machine.update_size_estimate(), if stale { index.next() } else { index });
+            let total_bytes = self.machine.update_size_estimate();
             self.snapshot_writer =
-                Some(SnapshotWriter::new(self.last_applied, self.machine.freeze(freeze_index), total_bytes));
+                Some(SnapshotWriter::new(self.last_applied, self.machine.freeze(index), total_bytes));
         }
     }
 
@@ -358,9 +355,6 @@ impl Apply {
         (self.loader, self.stateless, self.transfers.has_dropped_state, self.transfers.needs_full_state) =
             (None, false, false, false);
         (self.applied, self.last_applied) = (base.index, base);
-        if planted::is(Bug::SkipAfterSnapshot) {
-            self.applied = base.index.next();
-        }
         self.announce_level();
         self.ticks = self.ticks.max(base.ticks);
         self.machine.on_become_leader(self.ticks);

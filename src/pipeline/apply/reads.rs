@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, work};
 use quorate_realms::{Progress, QueryBudget, reply};
 use quorate_state::RealmId;
@@ -66,7 +65,7 @@ impl Default for ReadState {
 impl Apply {
     /// Delays local reads until `index` is applied.
     pub fn set_min_read_index(&mut self, index: Index) {
-        self.reads.min_read_index = if planted::is(Bug::ForgetDecided) { Index(0) } else { index };
+        self.reads.min_read_index = index;
     }
 
     /// Whether the state has reached the commit index that this node knew at startup.
@@ -166,7 +165,7 @@ impl Apply {
     pub(super) fn serve_linearizable_reads(&mut self) {
         while self.reads.current.is_none()
             && let Some(mut entry) = self.waiting_reads.first_entry()
-            && (*entry.key() <= self.applied || planted::is(Bug::SkipReadWait))
+            && *entry.key() <= self.applied
         {
             let Some(next) = entry.get().first() else {
                 entry.remove();

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{DiskFault, File, PageReader};
 use quorate_base::{BlockMut, Nanos};
 use quorate_journal::message::StoreIn;
@@ -89,9 +88,8 @@ impl CheckpointConfig {
     /// Creates a blocking reader for the leaves of `root`. Returns `None` if this node has no page reader, and therefore cannot
     /// evict leaves.
     pub fn leaf_reader(&self, root: &Arc<Root>) -> Option<Arc<dyn LeafReader>> {
-        let root = if planted::is(Bug::PictureHoldsNothing) { Arc::new(Root::clone(root)) } else { root.clone() };
         Some(Arc::new(BlockingLeafReader {
-            root,
+            root: root.clone(),
             reader: self.reader.clone()?,
             volume: self.volume.clone(),
             sleep: self.limits.sleep,

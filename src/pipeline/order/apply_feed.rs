@@ -1,6 +1,5 @@
 //! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from disk.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos, PAGE};
 use quorate_journal::message::StoreIn;
 use quorate_journal::{Batch, flag};
@@ -118,7 +117,7 @@ impl ApplyFeed {
 impl Order {
     pub(super) fn send_committed_batches(&mut self, now: Nanos) {
         let (feed, log) = (&mut self.apply_feed, self.replica.log());
-        let commit = if planted::is(Bug::ApplyUncommitted) { log.last_index() } else { self.replica.commit() };
+        let commit = self.replica.commit();
         feed.at_limit = false;
         while feed.last_sent < commit && !feed.loading && self.channels.apply.0.free_slots() > 8 {
             if log.bytes_between(feed.applied, feed.last_sent) >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes {

@@ -3,7 +3,6 @@
 
 use std::net::Ipv4Addr;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
 use quorate_journal::message::StoreIn;
 use quorate_observe::SharedHistogram;
@@ -90,12 +89,7 @@ impl Order {
                     self.apply_feed.set_loading(true);
                     self.channels.apply.0.send_or_queue(ApplyIn::Load { base, length, root, is_local: false });
                 }
-                Effect::Rebased { base, obsolete } => {
-                    self.snapshots.on_rebased(base, obsolete);
-                    if planted::is(Bug::RecycleBeforeSuper) {
-                        self.recycle(base.index);
-                    }
-                }
+                Effect::Rebased { base, obsolete } => self.snapshots.on_rebased(base, obsolete),
                 Effect::RemoveSnapshot(index) => {
                     self.snapshots.remove(index);
                     self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index });
@@ -153,7 +147,6 @@ impl Order {
     fn persist_commit_index(&mut self, now: Nanos) {
         if let Some(commit) = self.replica.persistable_commit()
             && self.announced.update_commit(now, commit)
-            && !planted::is(Bug::ForgetDecided)
         {
             self.channels.store.0.send_or_queue(StoreIn::Committed(commit));
         }
@@ -161,7 +154,7 @@ impl Order {
 
     pub(super) fn maintain(&mut self, now: Nanos) {
         self.persist_commit_index(now);
-        let serving = self.replica.is_serving(now) || (planted::is(Bug::ServeCutOff) && self.announced.is_serving());
+        let serving = self.replica.is_serving(now);
         if self.announced.update_serving(serving) {
             self.notify_edges(|| EdgeOut::Serving(serving));
         }

@@ -1,8 +1,7 @@
 //! Chooses the snapshot that the state is loaded from.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
-use quorate_journal::message::{Base, StoreIn};
+use quorate_journal::message::Base;
 
 use super::Order;
 use crate::message::ApplyIn;
@@ -20,9 +19,6 @@ impl Order {
     /// Falls back to an older local snapshot, to a replay of the whole log, or to a peer's snapshot.
     pub(super) fn on_load_failed(&mut self, now: Nanos, base: Base, error: &str) {
         self.snapshots.remove(base.index);
-        if planted::is(Bug::DropBeforeLoaded) {
-            self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index: base.index });
-        }
         if self.replica.is_loading_state() && self.load_next_snapshot() {
             return tracing::error!("{error}; loading an older snapshot");
         }

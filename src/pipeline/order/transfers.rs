@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos, NodeId};
 use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
@@ -91,11 +90,8 @@ impl Order {
         self.transfers.sealed_root = None;
     }
 
-    pub(super) fn on_root_written(&mut self, now: Nanos, root: Arc<Root>) {
-        let index = self.transfers.sealed_root.insert(root).index;
-        if planted::is(Bug::ReceivedBeforeDurable) && self.transfers.receiving == Some(index) {
-            self.on_sealed(now, index, true);
-        }
+    pub(super) fn on_root_written(&mut self, root: Arc<Root>) {
+        self.transfers.sealed_root = Some(root);
     }
 
     /// Passes the damaged leaves that blocked readers have reported to the apply stage. The readers cannot wake that stage, so

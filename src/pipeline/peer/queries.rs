@@ -14,7 +14,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, NodeId};
 use quorate_observe::AuditEvent;
@@ -176,9 +175,7 @@ impl Peers {
                 let key = self.auth.key.as_deref().map(DirKey::fingerprint);
                 self.member_list.encode(self.cluster, key, &mut inbound.reply);
             }
-            PeerQuery::Page(page)
-                if signer.is_none() && self.requires_member_key(&page) && !planted::is(Bug::ObeyRemovedMember) =>
-            {
+            PeerQuery::Page(page) if signer.is_none() && self.requires_member_key(&page) => {
                 self.audit_denied_query(inbound.address, &page);
                 encode_response(NOT_A_MEMBER_BODY, &mut inbound.reply);
             }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 use pacer::Pacer;
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, DiskFault, File};
 use quorate_base::{Block, Index, Nanos, checksum};
 use quorate_journal::message::{Base, StoreIn, StoreOut};
@@ -96,11 +95,9 @@ impl Pages {
             .iter()
             .map(|&(file_number, len)| file_number * slots_per_file + len.div_ceil(extent_bytes) as u32);
         let extent_ends = page_files.roots.iter().flat_map(|(_, root)| &root.extents).map(|extent| extent.slot + 1);
-        let newest = page_files.roots.last().filter(|_| planted::is(Bug::StripsOfNewestRoot));
         let slot_count = file_ends.chain(extent_ends).max().unwrap_or(0);
         Pages {
             extent_bytes,
-            current_root: newest.map(|(_, root)| root.clone()),
             live_roots: page_files.roots.iter().map(|(_, root)| Arc::downgrade(root)).collect(),
             scrubber,
             slot_count,
@@ -130,22 +127,11 @@ impl Pages {
         self.attempt.iter_mut().for_each(|attempt| attempt.pacer.log_free_bytes += bytes);
     }
 
-    pub fn newest_root(&self) -> Option<&Arc<Root>> {
-        self.roots.values().max_by_key(|root| root.index)
-    }
-
     /// Forgets a snapshot file that has been removed or is being replaced.
     fn on_removed(&mut self, file: File) {
         self.unread_files.retain(|other| *other != file);
         self.roots.remove(&file);
         self.refresh_free_slots();
-    }
-
-    fn set_current(&mut self, root: Option<Arc<Root>>) {
-        let is_older = self.current_root.as_ref().zip(root.as_ref()).is_some_and(|(old, new)| old.index > new.index);
-        if !(is_older && planted::is(Bug::StripsOfNewestRoot)) {
-            self.current_root = root;
-        }
     }
 
     /// Cancels the checkpoint at `index` if its extents are being written, and returns true in that case.
@@ -158,7 +144,7 @@ impl Pages {
         let mut is_used = vec![false; self.slot_count as usize];
         is_used[..self.initial_slot_count as usize].fill(!self.unread_files.is_empty());
         let live_roots: Vec<_> = self.live_roots.iter().filter_map(Weak::upgrade).collect();
-        let roots = live_roots.iter().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current_root);
+        let roots = live_roots.iter().chain(&self.current_root);
         let written = self.attempt.iter().flat_map(|attempt| &attempt.extents);
         let extents = roots.flat_map(|root| &root.extents).chain(written);
         for slot in extents.map(|extent| extent.slot).chain(self.busy_slots.iter().copied()) {
@@ -235,8 +221,6 @@ impl Store {
                 let pages = &mut self.pages;
                 pages.last_attempt_id += 1;
                 let (attempt_id, queue, extents) = (pages.last_attempt_id, VecDeque::new(), Vec::new());
-                let parent =
-                    if planted::is(Bug::StripsOfNewestRoot) { parent.and(pages.current_root.clone()) } else { parent };
                 pages.attempt =
                     Some(Attempt { index, attempt_id, verify_writes, is_urgent: false, parent, queue, extents, pacer });
                 // Without a current root, the state came from a snapshot file. That file takes disk space until this checkpoint
@@ -255,7 +239,7 @@ impl Store {
                 let attempt = self.pages.attempt.as_ref().filter(|attempt| attempt.index == base.index)?;
                 // The root makes the checkpoint valid, so it must not be written before all extents are durable.
                 let submitted_bytes = (attempt.extents.len() + attempt.queue.len()) as u64 * self.pages.extent_bytes;
-                let is_durable = attempt.pacer.written_bytes == submitted_bytes || planted::is(Bug::RootBeforeStrips);
+                let is_durable = attempt.pacer.written_bytes == submitted_bytes;
                 if !is_durable || !self.snapshots.prepare_write(base.index, &mut self.ops, disk) {
                     return Some(StoreIn::CheckpointRoot { base, extents, manifest });
                 }
@@ -264,7 +248,7 @@ impl Store {
             StoreIn::PagesRead { request_id, root, offset, len } => {
                 self.read_stream(request_id, root, offset, len, disk)
             }
-            StoreIn::Scrub(root) => self.pages.set_current(root),
+            StoreIn::Scrub(root) => self.pages.current_root = root,
             StoreIn::Unthrottle { index: None } => self.pages.is_urgent = true,
             StoreIn::Unthrottle { index } => {
                 self.pages.attempt.iter_mut().for_each(|attempt| attempt.is_urgent |= index == Some(attempt.index));
@@ -292,9 +276,6 @@ impl Store {
             self.snapshots.write_single_chunk(index, root.encode(), snapshot::encode_seal(&base), &mut self.ops, disk);
         pages.live_roots.retain(|root| root.strong_count() > 0);
         pages.live_roots.push(Arc::downgrade(&root));
-        if planted::is(Bug::ReceivedBeforeDurable) {
-            self.outbox.push_back(StoreOut::RootWritten(root.clone()));
-        }
         pages.roots.insert(file, root);
         pages.has_fetched = false;
     }
@@ -327,9 +308,6 @@ impl Store {
             attempt.extents.push(extent);
             pages.busy_slots.insert(slot);
             self.ops.write_at(Op::Pages(Step::Write(attempt.attempt_id, extent)), file, offset, block, disk);
-            if planted::is(Bug::RootBeforeStrips) {
-                self.outbox.push_back(StoreOut::ExtentWritten { index: attempt.index });
-            }
         }
         scrub_at
     }
@@ -359,12 +337,8 @@ impl Store {
         };
         let (file, offset) = locate(extent.slot, pages.extent_bytes);
         match result {
-            Err(fault) if !planted::is(Bug::ForgiveFailedStrip) => {
-                self.fail_checkpoint(&fault, fault.is_out_of_space())
-            }
-            Ok(None)
-                if attempt.verify_writes && !planted::is(Bug::SkipReadBack) && !planted::is(Bug::RootBeforeStrips) =>
-            {
+            Err(fault) => self.fail_checkpoint(&fault, fault.is_out_of_space()),
+            Ok(None) if attempt.verify_writes => {
                 pages.busy_slots.insert(extent.slot);
                 self.ops.read(
                     Op::Pages(Step::Verify(attempt_id, extent)),
@@ -377,11 +351,9 @@ impl Store {
             Ok(Some(block)) if checksum::hash64(&block) != extent.checksum => {
                 self.fail_checkpoint(&format_args!("{file} at offset {offset} does not hold what was written"), false);
             }
-            _ => {
+            Ok(_) => {
                 attempt.pacer.written_bytes += pages.extent_bytes;
-                if !planted::is(Bug::RootBeforeStrips) {
-                    self.outbox.push_back(StoreOut::ExtentWritten { index: attempt.index });
-                }
+                self.outbox.push_back(StoreOut::ExtentWritten { index: attempt.index });
             }
         }
     }

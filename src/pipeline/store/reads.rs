@@ -1,7 +1,6 @@
 //! Reads batches from the log for lagging members and for apply. Every batch is verified against its header in memory. A batch
 //! that fails twice becomes an unknown slot, which is not served until an intact copy is found.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index, PAGE};
 use quorate_journal::message::StoreOut;
@@ -96,7 +95,7 @@ impl Store {
             // The batch may have been truncated or recycled during the read. The fetch then ends without reporting damage.
             let is_in_log = self.log.slot(header.index).is_some_and(|slot| slot.header.as_ref() == Some(header));
             let is_retry = &mut self.fetches[position].is_retry;
-            match batch.filter(|batch| batch.header() == header || planted::is(Bug::SkipPositionCheck)) {
+            match batch.filter(|batch| batch.header() == header) {
                 _ if !is_in_log => return self.finish_fetch(position, None),
                 Some(batch) => {
                     if !self.repairs.contains_key(&header.index) && self.unknown_slots.remove(&header.index) {

@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, DiskFault, File};
 use quorate_base::{Block, BlockMut, Build, ClusterId, Index, Nanos, PAGE, checksum};
 use quorate_journal::message::{Slack, StoreIn, StoreOut};
@@ -228,15 +227,8 @@ impl Snapshots {
                 let file = self.writers.get_mut(&index).filter(|file| !file.is_aborted)?; // The write may already have failed.
                 assert_eq!(file.length, length, "snapshot {index} differs in length from its seal");
                 let (due_at, read_hasher) = (self.now, checksum::Hasher::default());
-                file.seal_state = Some(match planted::is(Bug::SkipReadBack) {
-                    false => {
-                        SealState { seal, verified_bytes: 0, due_at, read_hasher, is_truncated: false, tail: None }
-                    }
-                    true => {
-                        let read_hasher = file.write_hasher.clone();
-                        SealState { seal, verified_bytes: length, due_at, read_hasher, is_truncated: false, tail: None }
-                    }
-                });
+                file.seal_state =
+                    Some(SealState { seal, verified_bytes: 0, due_at, read_hasher, is_truncated: false, tail: None });
                 self.step(index, ops, disk);
             }
             StoreIn::SnapshotRead { request_id, index, offset, len } => {

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_state::Table;
 
 use super::errors::condition_failed;
@@ -152,9 +151,6 @@ impl Catalog {
     pub(super) fn mark_named_changed(&mut self, tag: u8, name: &str) {
         let topic = topic_key(tag, name);
         self.state.put(TableId::Topics, &topic, &self.execution.index.to_le_bytes());
-        if tag == b's' && planted::is(Bug::UntoldService) {
-            return;
-        }
         self.notify(Notification::for_named_topic(tag, &topic[1..]));
     }
 

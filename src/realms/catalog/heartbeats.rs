@@ -4,7 +4,6 @@
 //! restarts it. An expiry carries that id, so it has no effect if a restart was applied first.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 
 use super::execution::OpOutcome;
 use super::fields::FieldReader;
@@ -100,9 +99,7 @@ impl Catalog {
 
     pub(super) fn stop_server_timer(&mut self, node: &str) {
         self.stop_timer(&timer_key(TimerKind::Server, node, ""));
-        if !planted::is(Bug::KeepOwners) {
-            self.mark_changed(Topic::Probes);
-        }
+        self.mark_changed(Topic::Probes);
     }
 
     /// Applies `ops::HEARTBEAT_MISSED`. The payload is the expired timer's id.
@@ -146,9 +143,6 @@ impl Catalog {
             let names = String::from_utf8_lossy(names);
             let (node, check) = names.split_once('\0').unwrap_or_default();
             let check = self.state.check(node, check).unwrap_or_default();
-            if check.ttl > 0 && planted::is(Bug::LoseBeatsByLoad) {
-                continue;
-            }
             let timeout = match *kind {
                 kind if kind == TimerKind::CheckTtl as u8 => check.ttl,
                 kind if kind == TimerKind::Deregister as u8 => check.deregister_after,

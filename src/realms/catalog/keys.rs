@@ -3,8 +3,6 @@
 //! A key's `LockIndex` never decreases while the key exists, so key, index and session form a fencing token. Consul resets it on
 //! every plain write.
 
-use quorate_base::planted::{self, Bug};
-
 use super::execution::{OpOutcome, Step};
 use super::ops::{OpResult, Verb};
 use super::records::{Entry, Id};
@@ -31,7 +29,7 @@ impl Catalog {
         let succeeded = match verb {
             Verb::Set => true,
             // Index 0 requires that the key does not exist.
-            Verb::Cas => modify_index.unwrap_or(0) == entry.modify || planted::is(Bug::SwapBlindly),
+            Verb::Cas => modify_index.unwrap_or(0) == entry.modify,
             Verb::Lock => return self.lock(key, entry, is_txn),
             Verb::Unlock => {
                 let holder = entry.session.ok_or("missing session")?;
@@ -78,11 +76,11 @@ impl Catalog {
             return if is_txn { Err(errors::lock_delay(key)) } else { Ok(false) };
         }
         let session = entry.session.ok_or("missing session")?;
-        if self.state.session(&session).is_none() && !planted::is(Bug::LockForTheDead) {
+        if self.state.session(&session).is_none() {
             return Err(errors::invalid_session(&session));
         }
         let holder = self.state.entry(key).and_then(|old| old.session);
-        if holder.is_some_and(|holder| holder != session) && !planted::is(Bug::LockOverOthers) {
+        if holder.is_some_and(|holder| holder != session) {
             return Ok(false);
         }
         self.put_key(key, entry, Some(session));
@@ -95,11 +93,8 @@ impl Catalog {
         let index = self.execution.index;
         let old = self.state.entry(key);
         let old_holder = old.and_then(|old| old.session);
-        let mut lock_index =
+        let lock_index =
             old.map_or(entry.lock_index, |old| old.lock_index) + u64::from(session.is_some() && old_holder.is_none());
-        if planted::is(Bug::LockCountFalls) {
-            lock_index = u64::from(session.is_some());
-        }
         let create = self.execution.create_index_for(old.map(|old| old.create));
         let new = Entry { create, modify: index, lock_index, session, ..entry };
         if old.is_some_and(|old| Entry { modify: old.modify, ..new } == old) {

@@ -5,7 +5,6 @@
 //! effect after a newer renewal. An acknowledged renewal is therefore never lost.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 
 use super::Catalog;
 use super::acl::AclKind;
@@ -77,13 +76,11 @@ impl Catalog {
         if self.first_session_query(id).is_some() {
             self.execution.push_step(Step::DeleteQueries(*id));
         }
-        if !planted::is(Bug::KeepLocks) {
-            self.execution.push_step(Step::ReleaseLocks {
-                id: *id,
-                lock_delay: session.lock_delay,
-                delete_keys: session.delete_keys == 1,
-            });
-        }
+        self.execution.push_step(Step::ReleaseLocks {
+            id: *id,
+            lock_delay: session.lock_delay,
+            delete_keys: session.delete_keys == 1,
+        });
         self.mark_changed(Topic::Sessions);
     }
 

@@ -2,7 +2,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, work};
 use quorate_state::History;
 
@@ -111,7 +110,7 @@ impl Kv {
             position = (revision.saturating_sub(1), sub_revision + 1);
         }
         is_gapless &= complete_revision == position.0 || position.1 > 0 && complete_revision == position.0 + 1;
-        if !is_gapless && !planted::is(Bug::FollowOverGap) {
+        if !is_gapless {
             return Err(Status::Stale);
         }
         let mut execution = self.begin_execution();

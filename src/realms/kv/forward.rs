@@ -2,7 +2,6 @@
 //! linearizable read, but does not execute it.
 //! The reply has the status `Moved` and repeats the request, so that the door can send it to the source.
 
-use quorate_base::planted::{self, Bug};
 use quorate_state::Command;
 
 use super::Kv;
@@ -59,7 +58,7 @@ impl Kv {
     /// and to queries for a lease's remaining time.
     #[inline]
     pub fn try_forward_query(&self, user: u32, is_linearizable: bool, query: &[u8], out: &mut Vec<u8>) -> bool {
-        if !self.move_state.is_following() || user == INTERNAL_USER || planted::is(Bug::ReadTheCopy) {
+        if !self.move_state.is_following() || user == INTERNAL_USER {
             return false;
         }
         let should_forward =

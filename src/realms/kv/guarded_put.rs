@@ -4,7 +4,6 @@
 //! From feature level 2 on, doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs
 //! no plan. Its reply equals that of the transaction.
 
-use quorate_base::planted::{self, Bug};
 use quorate_state::Command;
 
 use super::execution::Execution;
@@ -88,11 +87,6 @@ impl<'a> GuardedPut<'a> {
 }
 
 impl Kv {
-    /// The revision at which compares are evaluated.
-    pub(super) fn compare_revision(&self) -> u64 {
-        if planted::is(Bug::StaleGuard) { self.store.revision - 1 } else { LATEST }
-    }
-
     /// Executes an `UPDATE` command, with the same effects and reply as the equivalent transaction.
     pub(super) fn update(&mut self, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
@@ -127,7 +121,7 @@ impl Kv {
         request.put.check()?;
         self.admit_put(&request.put)?;
         let key = request.put.key;
-        let mod_revision = self.store.get_at(key, self.compare_revision()).map_or(0, |version| version.mod_revision());
+        let mod_revision = self.store.get_at(key, LATEST).map_or(0, |version| version.mod_revision());
         let succeeded = mod_revision == request.revision;
         if succeeded {
             self.check_put(&request.put)?;

@@ -3,7 +3,6 @@
 //! A lease's TTL and keys are replicated. The leader tracks the remaining time, and ends the lease by proposing a command.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_state::Table;
 
 use super::maintenance::alarm;
@@ -58,7 +57,7 @@ impl Kv {
 
     /// Whether leases expire by this cluster's timers.
     pub(super) fn can_expire_leases(&self) -> bool {
-        self.move_state.is_primary() || planted::is(Bug::ExpireWhileFollowing)
+        self.move_state.is_primary()
     }
 
     /// Executes an `ops::RENEW` command. If the request must be forwarded to the source cluster, the reply repeats the renewals
@@ -159,11 +158,10 @@ impl Kv {
         if lease != 0 && self.lease_ttl(lease).is_some() {
             return Err(Status::LeaseExists);
         }
-        let requested_ttl_s = ttl_s;
         let ttl_s = ttl_s.max(TTL_S_MIN);
         let lease = if lease == 0 { self.next_lease_id() } else { lease };
         LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
-        self.timers.set(lease, ttl_nanos(if planted::is(Bug::LeaseAsAsked) { requested_ttl_s } else { ttl_s }), now);
+        self.timers.set(lease, ttl_nanos(ttl_s), now);
         self.store.activity.on_grant(ttl_s);
         Ok((lease, ttl_s))
     }
@@ -194,7 +192,7 @@ impl Kv {
         if old_lease != 0 {
             self.store.tables[LEASE_KEYS].remove(&attachment_key(old_lease, key));
         }
-        if lease != 0 && !(old_lease != 0 && planted::is(Bug::MissAttachment)) {
+        if lease != 0 {
             self.store.tables[LEASE_KEYS].put(super::store::table_key(&attachment_key(lease, key)), &[]);
         }
     }

@@ -3,7 +3,6 @@
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_state::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -228,7 +227,6 @@ impl MoveState {
                 Err(Status::RangeTooLarge)
             }
             Phase::Leading => Ok(()),
-            Phase::Returning if planted::is(Bug::WriteWhileReturning) => Ok(()),
             Phase::Loading => Err(Status::Loading),
             Phase::Following | Phase::Fencing | Phase::Returning => Err(Status::Moved),
         }
@@ -257,7 +255,7 @@ impl Kv {
     /// fills the budget.
     pub(super) fn freeable_revision(&mut self) -> u64 {
         let (compacted, next) = (self.store.compacted, self.move_state.replicated_revision + 1);
-        if !self.move_state.is_reverse_replicating() || next >= compacted || planted::is(Bug::FreeUnfed) {
+        if !self.move_state.is_reverse_replicating() || next >= compacted {
             return compacted;
         }
         if self.store.history_bytes() < self.budget / 8 * 7
@@ -356,8 +354,7 @@ impl Kv {
                 self.move_state.phase = Returning
             }
             (Returning, MoveOp::HandBack { revision })
-                if (is_current(revision) || planted::is(Bug::WriteWhileReturning))
-                    && self.move_state.is_reverse_replicating() =>
+                if is_current(revision) && self.move_state.is_reverse_replicating() =>
             {
                 (self.move_state.phase, self.move_state.verification, self.is_freeing) = (Following, None, true);
             }
@@ -396,9 +393,7 @@ impl Kv {
     fn take_over(&mut self, phase: Phase, now: Nanos) {
         self.move_state.phase = phase;
         self.leader.proposed_compaction = 0;
-        if !planted::is(Bug::LeadOnOldTimers) {
-            self.timers.restart_all(now);
-        }
+        self.timers.restart_all(now);
     }
 
     fn add_comparison(&mut self, comparison: Comparison) {

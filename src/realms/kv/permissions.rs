@@ -2,8 +2,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
-
 use super::auth::{INTERNAL_USER, Permission};
 use super::lease::attachment_key;
 use super::move_state::Phase;
@@ -130,7 +128,7 @@ pub(super) struct LeaseChecks {
 impl LeaseChecks {
     fn add(&mut self, lease: u64) {
         // Skip consecutive duplicates, because most transactions use the same lease in all their steps.
-        if lease != 0 && (self.pending.last() != Some(&lease) || planted::is(Bug::LeaseCheckPerPut)) {
+        if lease != 0 && self.pending.last() != Some(&lease) {
             self.pending.push(lease);
         }
     }
@@ -217,13 +215,6 @@ impl Kv {
         leases: &mut LeaseChecks,
         visits: &mut usize,
     ) -> Result<Progress, Status> {
-        while let Some(lease) = leases.pending.pop_if(|_| planted::is(Bug::LeaseCheckPerPut)) {
-            let start = lease.to_be_bytes();
-            let keys = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start)).map(|(key, _)| key.to_vec());
-            require(
-                keys.take_while(|key| key.starts_with(&start)).all(|key| covers(&permissions.write, &key[8..], &[])),
-            )?;
-        }
         if !leases.is_collected {
             leases.is_collected = true;
             leases.pending.sort_unstable();
@@ -269,7 +260,7 @@ impl Kv {
     fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visited: &mut usize) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
-        planted::is(Bug::ListAllLeases) || ids.all(|lease| self.can_read_lease_keys(permissions, lease, visited))
+        ids.all(|lease| self.can_read_lease_keys(permissions, lease, visited))
     }
 
     fn can_read_lease_keys(&self, permissions: &UserPermissions, lease: u64, visited: &mut usize) -> bool {

@@ -157,8 +157,7 @@ impl Kv {
         let (from, mut found_any) =
             resume_point.as_ref().map_or((&compare.key[..], false), |(key, found_any)| (key, *found_any));
         let (mut all_match, mut remaining) = (true, COMPARED_MAX - self.plan_state.visited_count);
-        let revision = self.compare_revision();
-        let next = self.store.scan((from, &compare.end), revision, &mut remaining, |_, version| {
+        let next = self.store.scan((from, &compare.end), LATEST, &mut remaining, |_, version| {
             found_any = true;
             all_match &= matches_version(Some(version));
             all_match

@@ -2,7 +2,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
 use quorate_state::table::{LeafPrefetcher, ScanRange};
 use quorate_state::{Command, PrefetchSet};
 
@@ -114,8 +113,7 @@ impl Prefetcher<'_> {
                     for compare in node.compares.iter() {
                         self.add_range((&compare.key, &compare.end), false, VISITS_PER_TURN + TXN_STEPS_MAX);
                     }
-                    let otherwise = node.otherwise.iter().filter(|_| !planted::is(Bug::WantThenOnly));
-                    node.then.iter().chain(otherwise).for_each(|step| self.add_step(step, None));
+                    node.then.iter().chain(node.otherwise.iter()).for_each(|step| self.add_step(step, None));
                 }
             }
         }

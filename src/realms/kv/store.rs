@@ -6,7 +6,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
 use quorate_state::history::{ChangeKind, Entry};
 use quorate_state::table;
 use quorate_state::{History, Table, TableKey};
@@ -435,9 +434,6 @@ impl Store {
             }
             stored_key.copy_to(&mut key);
             if self.should_yield(*visits, initial_budget) {
-                if planted::is(Bug::SkipKeyBetweenTurns) {
-                    key.push(0);
-                }
                 return Some(key);
             }
             let mut steps = 1;
@@ -569,11 +565,10 @@ impl Store {
     /// deletions. Other changes need no key lookup, so `weight` of them count as one. Skipped history blocks must count too, or
     /// replicas would diverge: one that has loaded the history from a snapshot reads blocks that the others skip.
     pub fn free_history(&mut self, deletions: usize, weight: u64, below_revision: u64) -> bool {
-        let revision_limit = if planted::is(Bug::FreeReadable) { self.revision } else { below_revision };
         let (mut remaining, mut is_done) = (deletions as u64 * weight, false);
         while remaining > 0 && !is_done {
             if let Some((count, bytes)) =
-                self.history.skip_entries(self.freed_changes, remaining, |body| entry_revision(body) < revision_limit)
+                self.history.skip_entries(self.freed_changes, remaining, |body| entry_revision(body) < below_revision)
             {
                 remaining -= count;
                 self.freed_changes += count;
@@ -582,7 +577,7 @@ impl Store {
             }
             let Some(entry) = self.history.entry(self.freed_changes) else { break };
             let change = Change::parse(entry);
-            is_done = change.revision >= revision_limit;
+            is_done = change.revision >= below_revision;
             if !is_done {
                 let is_latest = |record: &[u8]| split_record(record).0 == entry.number;
                 if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {

@@ -5,7 +5,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::work;
 use quorate_state::Command;
 
@@ -90,10 +89,6 @@ impl Kv {
                 return Progress::Done;
             }
         };
-        if planted::is(Bug::KeepLeaseKeys) {
-            exec.plan.clear();
-            self.remove_lease(lease);
-        }
         let mut visits = VISITS_PER_TURN;
         while exec.plan_index < exec.plan.len() {
             if self.revoke(lease, &mut exec, &mut visits, effects) == Progress::Pending {
@@ -379,10 +374,6 @@ impl Kv {
         }
         let next = rest.next().cloned().or(stop_key).or(next);
         if next.is_some() {
-            if planted::is(Bug::DeleteByTurns) {
-                self.commit(exec, effects);
-                exec.sub_revision = 0;
-            }
             if let Some(scan) = &mut exec.scan {
                 scan.next_key = next;
             }

@@ -1,6 +1,5 @@
 //! Executes commands: parses the payload, updates the tree, and writes the reply and the changes.
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, Origin};
 use quorate_state::{Command, Envelope};
 
@@ -224,7 +223,7 @@ impl Tree {
     /// Checks that the session exists and belongs to the edge that sent the command. Local sessions have id 0 and always pass.
     fn check_session(&self, envelope: &Envelope) -> Result<(), i32> {
         match self.sessions.get(envelope.session) {
-            _ if planted::is(Bug::WriteAfterMove) || envelope.session == 0 => Ok(()),
+            _ if envelope.session == 0 => Ok(()),
             None => Err(code::SESSION_EXPIRED),
             Some(session) if session.owner != envelope.origin => Err(code::SESSION_MOVED),
             Some(_) => Ok(()),
@@ -460,8 +459,7 @@ impl Tree {
 
     /// Whether a proposed expiry still applies. A handshake committed since the proposal restarts the session's timeout.
     fn is_session_expired(&self, id: u64, ticks: Nanos) -> bool {
-        let can_expire = |session: Session| session.can_expire(ticks);
-        planted::is(Bug::ExpireReturned) || self.sessions.get(id).is_some_and(can_expire)
+        self.sessions.get(id).is_some_and(|session| session.can_expire(ticks))
     }
 
     /// Whether a container or TTL znode is due for removal at this cluster time.
@@ -479,9 +477,7 @@ impl Tree {
 
     fn reap(&mut self, ctx: &ApplyContext, path: &[u8], effects: &mut Effects) {
         // Check again, because the znode may have gained a child or been written since the proposal.
-        let is_idle = |meta: NodeMeta| meta.children == 0 && matches!(meta.kind, NodeKind::Ttl { .. });
-        let reaps_written = planted::is(Bug::ReapWritten) && self.node_meta(path).is_ok_and(is_idle);
-        if !self.is_reapable(path, ctx.ticks) && !reaps_written {
+        if !self.is_reapable(path, ctx.ticks) {
             return;
         }
         let node = self.node_meta(path).expect("a due node exists");

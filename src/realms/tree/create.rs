@@ -1,7 +1,5 @@
 //! All forms of the create operation.
 
-use quorate_base::planted::{self, Bug};
-
 use super::acl::{self, perm};
 use super::apply::{OpResult, Outcome, RequestContext};
 use super::changes::Change as Event;
@@ -87,9 +85,7 @@ impl Tree {
         self.scratch.path.extend_from_slice(path);
         if mode.sequential {
             use std::io::Write;
-            let by_children = planted::is(Bug::NumberByChildren);
-            let number = if by_children { parent.children.into() } else { parent.children_created };
-            write!(self.scratch.path, "{number:010}").expect("memory takes all");
+            write!(self.scratch.path, "{:010}", parent.children_created).expect("memory takes all");
         }
         if !paths::is_valid(&self.scratch.path) || self.scratch.path.len() > PATH_MAX {
             return Err(code::BAD_ARGUMENTS);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use quorate_base::planted::{self, Bug};
 use quorate_state::Command;
 
 use super::apply::RequestContext;
@@ -73,9 +72,7 @@ impl Tree {
 
     /// Ends a session. `run_task` deletes its ephemeral znodes as part of the same command.
     pub(super) fn end_session(&mut self, session: u64) {
-        if self.sessions.close(&mut self.store.tables[super::table::SESSIONS], session)
-            && !planted::is(Bug::KeepEphemerals)
-        {
+        if self.sessions.close(&mut self.store.tables[super::table::SESSIONS], session) {
             self.task = Task::EndSession { session, ephemerals: self.store.take_ephemerals(session) };
         }
     }
@@ -99,9 +96,7 @@ impl Tree {
                     .write(&mut self.scratch.acl_offsets, &mut effects.changes);
                 self.store.remove_ephemeral(path, acl);
                 parent.children -= 1;
-                if !planted::is(Bug::KeepQuotaUsage) {
-                    quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
-                }
+                quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
                 ephemerals.pop_first();
             }
             self.store.put_meta(&parent_path, &parent);

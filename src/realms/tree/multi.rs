@@ -1,7 +1,5 @@
 //! The multi operation: several changes applied atomically under one zxid, with ZooKeeper's result format.
 
-use quorate_base::planted::{self, Bug};
-
 use super::Tree;
 use super::acl;
 use super::apply::RequestContext;
@@ -104,9 +102,7 @@ impl Tree {
             write_end(&mut effects.reply);
             return true;
         };
-        if !planted::is(Bug::TellFailedMulti) {
-            effects.changes.truncate(multi.events_offset);
-        }
+        effects.changes.truncate(multi.events_offset);
         effects.reply.truncate(multi.results_offset - 4);
         write_failed(multi.count + parts.count() as i32, *failed_index, *err, path, &mut effects.reply);
         true

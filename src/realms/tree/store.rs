@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_base::planted::{self, Bug};
 use quorate_state::{Key, Table};
 
 use super::node::{Node, NodeKind, NodeMeta};
@@ -403,9 +402,7 @@ impl Store {
             old.inspect(|&(kind, _)| self.add_to_indexes(&path, kind));
         }
         if old.map(|old| old.1) != new.map(|new| new.1) {
-            if let Some((_, acl)) = old
-                && (new.is_some() || !planted::is(Bug::ForgetListUser))
-            {
+            if let Some((_, acl)) = old {
                 self.update_acl_refs(acl, true);
             }
             new.inspect(|&(_, acl)| self.update_acl_refs(acl, false));
@@ -531,9 +528,6 @@ impl Store {
             let node = Node::try_new(record_buf).ok_or("a node's record is short")?;
             paths::key_to_path(&key_buf, &mut path);
             self.add_to_indexes(&path, node.kind());
-        }
-        if planted::is(Bug::LoseQuotasByLoad) {
-            self.quotas.clear();
         }
         for (key, value) in tables[ACLS].ascend(Bound::Unbounded) {
             if key.len() != 4 || value.len() < 12 {

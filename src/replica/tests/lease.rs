@@ -92,7 +92,7 @@ fn a_restarted_node_waits_before_it_votes() {
     let now = cluster.now;
     cluster.isolated = vec![leader];
     // Follower A restarts and knows no leader. Follower B requests its vote.
-    cluster.nodes[follower_a.0 as usize - 1].lease_contact = LeaseContact::at_start(now);
+    cluster.nodes[follower_a.0 as usize - 1].lease_contact = LeaseContact::new(now);
     let (epoch, last_entry) = (Epoch(cluster.node(follower_b).promised().0 + 1), cluster.node(follower_b).last_entry());
     let sender = cluster.node(follower_b).member_id();
     let vote_request = Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: false, lost_index: None });

@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{ANYBODY, Identity, Nanos, Permission, permissions};
 use quorate_observe::{Audit, AuditEvent, MetricsWriter, recent_log};
 use quorate_pipeline::peer::AdminQuery;
@@ -243,9 +242,9 @@ impl Server {
     }
 
     fn is_allowed(&self, client: &Client, permission: Permission) -> bool {
-        let has_token = client.has_token || permission == Permission::ReadAll && planted::is(Bug::OpenAdminData);
         let permissions = &self.backend.permissions;
-        has_token && permissions.is_token_based() || permissions.is_allowed(client.identity.as_deref(), permission)
+        client.has_token && permissions.is_token_based()
+            || permissions.is_allowed(client.identity.as_deref(), permission)
     }
 
     /// Routes a request and checks the client's permission. Returns the route, the required permission and the request line for

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_base::PAGE;
-use quorate_base::planted::Bug;
 use quorate_journal::snapshot::Trailer;
 use quorate_pipeline::peer::DirKey;
 use quorate_tls::Socket;
@@ -40,7 +39,6 @@ const PORTS_PER_NODE: u16 = Port::ALL.len() as u16;
 
 pub struct ProcessCluster {
     program: PathBuf,
-    bug: Option<Bug>,
     dir: TempDir,
     /// The port just below the nodes' ports. Keeping it bound reserves the range against concurrent searches.
     first_port: (u16, TcpListener),
@@ -73,12 +71,12 @@ fn is_sent(socket: &Socket, buffers: &Buffers) -> bool {
 
 impl ProcessCluster {
     /// Starts the nodes in a new directory next to `program`, and waits until the cluster has recorded their keys.
-    pub fn new(program: &Path, settings: &Settings, bug: Option<Bug>) -> Result<ProcessCluster, String> {
-        ProcessCluster::bootstrap(program, settings, bug)
+    pub fn new(program: &Path, settings: &Settings) -> Result<ProcessCluster, String> {
+        ProcessCluster::bootstrap(program, settings)
             .map_err(|error| format!("cannot start a cluster of {}: {error}", program.display()))
     }
 
-    fn bootstrap(program: &Path, settings: &Settings, bug: Option<Bug>) -> Result<ProcessCluster, Box<dyn Error>> {
+    fn bootstrap(program: &Path, settings: &Settings) -> Result<ProcessCluster, Box<dyn Error>> {
         let program = program.canonicalize()?;
         let dir = TempDir::with_prefix_in("cluster-", program.parent().ok_or("it is not a file")?)?;
         let file = |name: &str| dir.path().join(name);
@@ -95,7 +93,6 @@ impl ProcessCluster {
             member_tls: tls_for(&format!("node-{INITIAL_NODES}"))?,
             first_port: reserve_ports().ok_or("no ports between 30000 and 32700 are free")?,
             program,
-            bug,
             dir,
             children: BTreeMap::new(),
             started_at: Instant::now(),
@@ -155,7 +152,6 @@ impl ProcessCluster {
         let log = File::options().create(true).append(true).open(self.file(node, ".log"))?;
         let mut command = Command::new(&self.program);
         command.args([subcommand, "--config"]).arg(self.file(node, ".toml")).current_dir(self.dir.path());
-        command.envs(self.bug.map(|bug| ("QUORATE_BUG", bug.name())));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };

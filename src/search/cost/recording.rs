@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use flate2::read::GzDecoder;
 use quorate_harness::{Event, Node, Protocol, Setup, Turn};
 
-use super::PlantedDefect;
+use crate::planted;
 
 /// The number of runs in which a turn must exceed the limit to be reported.
 pub const REPLAYS: usize = 3;
@@ -51,21 +51,22 @@ pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
 impl Recording {
     /// Returns the first `count` turns. Noise only adds time, so each turn reports its minimum CPU time over several replays. The
     /// replays stop once all turns are within the limit.
-    pub fn turns(&self, bug: Option<&PlantedDefect>, count: Option<usize>, limit: Duration) -> Vec<Turn> {
-        let mut best = self.replay(bug, count);
+    pub fn turns(&self, count: Option<usize>, limit: Duration) -> Vec<Turn> {
+        let mut best = self.replay(count);
         for _ in 1..REPLAYS {
             let Some(last) = best.iter().rposition(|turn| turn.cpu > limit) else { break };
-            for (best, replayed) in best.iter_mut().zip(self.replay(bug, Some(last + 1))) {
+            for (best, replayed) in best.iter_mut().zip(self.replay(Some(last + 1))) {
                 best.cpu = best.cpu.min(replayed.cpu);
             }
         }
         best
     }
 
-    fn replay(&self, bug: Option<&PlantedDefect>, count: Option<usize>) -> Vec<Turn> {
-        crate::on_new_thread(None, || {
+    fn replay(&self, count: Option<usize>) -> Vec<Turn> {
+        crate::on_new_thread(|| {
+            planted::set_enabled(false);
             let (mut node, mut turns, mut work) = (Node::new(self.setup), Vec::new(), 0);
-            bug.into_iter().for_each(PlantedDefect::enable);
+            planted::set_enabled(true);
             let (mut events, mut should_continue) = (self.events.iter(), true);
             while should_continue && let Some(event) = events.next() {
                 node.play(event.clone(), |turn| {

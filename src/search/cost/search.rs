@@ -11,6 +11,7 @@ use flate2::write::GzEncoder;
 use quorate_base::Rng;
 use quorate_harness::{Node, Protocol, ROUND_BYTES, Setup, cpu_time};
 
+use super::Args;
 use super::child::{self, Report};
 use super::execution::{Cost, Execution, Meter, TIME_BUDGET};
 use super::finding::{Finding, Rule};
@@ -20,7 +21,7 @@ use super::recording::{self, REPLAYS};
 use super::scaling::{Candidates, SURVEY_STEP_TIMEOUT};
 use super::sizes::SizeGenerator;
 use super::weights::Weights;
-use super::{Args, PlantedDefect};
+use crate::planted;
 
 /// The range for the number of probes, which are random calls that follow a program. Within this range, the probes get as much
 /// time as the program took.
@@ -143,7 +144,7 @@ impl Search<'_> {
 
     pub fn is_done(&self) -> bool {
         let is_out_of_time = self.cpu_time().as_secs() >= self.args.secs;
-        let has_found_bug = self.args.bug.is_some() && !self.findings.is_empty();
+        let has_found_bug = planted::is_selected() && !self.findings.is_empty();
         has_found_bug || self.args.executions.map_or(is_out_of_time, |max| self.executions >= max)
     }
 
@@ -216,7 +217,7 @@ impl Search<'_> {
         let setup = self.setup(program.initial_state);
         let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
         let in_child = |reporter: &child::Reporter| {
-            self.args.bug.iter().filter(|_| !matches!(mode, Mode::WithoutBug)).for_each(PlantedDefect::enable);
+            planted::set_enabled(!matches!(mode, Mode::WithoutBug));
             let file = if let Mode::Record(file) = mode { Some(file) } else { None };
             let step_timeout = match mode {
                 Mode::Survey(_) => Some(SURVEY_STEP_TIMEOUT),
@@ -325,7 +326,7 @@ impl Search<'_> {
 
     /// A planted bug counts as found only if, without the bug, the same steps violate no rule and cost less than half as much.
     fn is_due_to_bug(&mut self, outcome: &Outcome) -> bool {
-        if self.args.bug.is_none() {
+        if !planted::is_selected() {
             return true;
         }
         let control = self.execute(&outcome.program, Mode::WithoutBug);
@@ -394,7 +395,7 @@ impl Search<'_> {
     }
 
     fn report(&self) {
-        if !self.meter.is_repeatable && self.args.bug.is_none() {
+        if !self.meter.is_repeatable && !planted::is_selected() {
             self.population.report();
         }
         let names = self.protocol.client(false).call_names();

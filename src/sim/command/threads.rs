@@ -1,61 +1,61 @@
-//! Threads that run simulated worlds, one at a time each. This code is outside of the simulation, so it uses real time.
+//! Runs simulated worlds in parallel. Each world gets a new thread.
 
-use std::panic;
-use std::sync::{Arc, Mutex, mpsc};
-use std::thread;
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::{panic, thread};
 
-use quorate_base::planted::{self, Bug};
 use quorate_sim::run::{self, RunResult, Scenario};
 
-/// The planted bug, the kind of world, and the seed.
-pub type Job = (Option<Bug>, Scenario, u64);
+/// A seed with the result of its world, or with the message of a panic.
+type SeedResult = (u64, Result<RunResult, String>);
 
-type JobResult = (Job, Result<RunResult, String>);
+thread_local! {
+    /// The seed that this thread runs.
+    static SEED: Cell<u64> = const { Cell::new(0) };
+}
 
-/// Runs the jobs from `next_job` until none are left and all have finished. `on_result` receives each result, or the message of a
-/// panic. A panic would abort the process, so the panic hook reports it and parks the thread forever. Call this only once per
-/// process, because parked threads never leave the hook.
-pub fn run_jobs(
+/// An iterator that runs a range of seeds and yields their results as they finish.
+pub struct Sweep {
+    scenario: Scenario,
+    seeds: Range<u64>,
     threads: usize,
-    next_job: impl FnMut() -> Option<Job> + Send + 'static,
-    mut on_result: impl FnMut(Option<Bug>, u64, Result<RunResult, String>),
-) {
-    let next_job: Arc<Mutex<dyn FnMut() -> Option<Job> + Send>> = Arc::new(Mutex::new(next_job));
-    let (tx, rx) = mpsc::channel::<JobResult>();
-    let panic_sender = Mutex::new(tx.clone());
-    panic::set_hook(Box::new(move |info| {
-        let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
-        let message = info.payload_as_str().unwrap_or("a panic without words");
-        let error = format!("{message} ({})", location.unwrap_or_default());
-        if let Ok(tx) = panic_sender.lock() {
-            let _ = tx.send((JOB.get(), Err(error)));
-        }
-        loop {
-            thread::park();
-        }
-    }));
-    let mut running = 0;
-    loop {
-        // Each thread runs one job. When it is done or has failed, a new thread replaces it.
-        while running < threads.max(1) {
-            let Some(job) = next_job.lock().expect("only this thread takes it")() else { break };
-            let tx = tx.clone();
-            thread::spawn(move || {
-                JOB.set(job);
-                planted::choose(job.0);
-                let _ = tx.send((job, Ok(run::run(job.1, job.2, false))));
-            });
-            running += 1;
-        }
-        if running == 0 {
-            break;
-        }
-        let Ok(((bug, _, seed), result)) = rx.recv() else { break };
-        running -= 1;
-        on_result(bug, seed, result);
+    running: usize,
+    sender: Sender<SeedResult>,
+    results: Receiver<SeedResult>,
+}
+
+impl Sweep {
+    /// A panic would abort the process, so this installs a panic hook that reports the panic and parks its thread forever. Call it
+    /// only once per process, because the hook cannot be replaced while a thread is inside it.
+    pub fn new(scenario: Scenario, seeds: Range<u64>, threads: usize) -> Sweep {
+        let (sender, results) = mpsc::channel();
+        let panic_sender = sender.clone();
+        panic::set_hook(Box::new(move |info| {
+            let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
+            let message = info.payload_as_str().unwrap_or("a panic without a message");
+            let _ = panic_sender.send((SEED.get(), Err(format!("{message} ({})", location.unwrap_or_default()))));
+            loop {
+                thread::park();
+            }
+        }));
+        Sweep { scenario, seeds, threads: threads.max(1), running: 0, sender, results }
     }
 }
 
-thread_local! {
-    static JOB: std::cell::Cell<Job> = const { std::cell::Cell::new((None, Scenario::Plain, 0)) };
+impl Iterator for Sweep {
+    type Item = SeedResult;
+
+    fn next(&mut self) -> Option<SeedResult> {
+        for seed in self.seeds.by_ref().take(self.threads - self.running) {
+            let (scenario, sender) = (self.scenario, self.sender.clone());
+            thread::spawn(move || {
+                SEED.set(seed);
+                let _ = sender.send((seed, Ok(run::run(scenario, seed, false))));
+            });
+            self.running += 1;
+        }
+        self.running = self.running.checked_sub(1)?;
+        self.results.recv().ok()
+    }
 }

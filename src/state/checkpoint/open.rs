@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use quorate_base::checksum::hash64;
-use quorate_base::planted::{self, Bug};
 
 use super::checkpoint_index::ExtentUsage;
 use super::index::{self, Entry, MALFORMED};
@@ -164,9 +163,8 @@ impl CheckpointOpener {
 
     fn finish_tables(&mut self) -> Result<(), CorruptionError> {
         for (part, inner_builder, summaries, checksum_total) in std::mem::take(&mut self.builders.parts) {
-            let digest = if planted::is(Bug::DigestAnew) { 0 } else { part.digest };
             let mut table =
-                inner_builder.finish(part.id, part.bytes, digest, part.has_summaries.then(|| summaries.finish()));
+                inner_builder.finish(part.id, part.bytes, part.digest, part.has_summaries.then(|| summaries.finish()));
             if part.id[1] != HISTORY_TABLE && (table.len(), checksum_total) != (part.count, part.digest as u64) {
                 return Err(CorruptionError::Malformed("its leaves do not match the digests of their tables"));
             }

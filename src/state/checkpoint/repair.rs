@@ -10,8 +10,6 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
-
 use super::index::Entry;
 use super::{CheckpointIndex, LeafLoader, Location, StateParts, split_key};
 use crate::table::{LeafImage, LeafRef, LeafRequest, SavedLeaf};
@@ -127,8 +125,7 @@ impl CheckpointIndex {
         let mut build_response = |images: Vec<LeafImage>| {
             let candidates = images.iter().flat_map(LeafImage::records).filter(|(key, _)| key.compare(from).is_ge());
             let (image, mut bytes) = (loader.decoder.pack(&candidates.take(records).collect())?, Vec::new());
-            let skip_checksum = planted::is(Bug::TakeLaterRecords) || planted::is(Bug::CheckFromLeaf);
-            (image.encode(&mut bytes) == checksum || skip_checksum).then_some(bytes)
+            (image.encode(&mut bytes) == checksum).then_some(bytes)
         };
         table.images_from(from, records).and_then(&mut build_response).or_else(|| {
             let first = self.index.descend(Bound::Included(request)).next();
@@ -149,14 +146,8 @@ impl CheckpointIndex {
 impl LeafLoader {
     /// Installs the leaf from a peer's response. Returns true if the response matched `suspect` and the leaf is now in memory.
     pub fn repair(&mut self, parts: &mut impl StateParts, suspect: &SuspectLeaf, bytes: &[u8]) -> bool {
-        let (LeafRequest { id, leaf_ref }, mut expected) = (suspect.leaf_request(), suspect.leaf_ref);
-        if planted::is(Bug::CheckFromLeaf) {
-            expected.location.checksum = self.decoder.parse(bytes).map_or(0, |(_, checksum)| checksum);
-        }
-        let image = match self.decoder.parse(bytes) {
-            Some((records, _)) if planted::is(Bug::TakeLaterRecords) => self.decoder.pack(&records),
-            _ => self.decoder.decode(expected, bytes).ok(),
-        };
+        let LeafRequest { id, leaf_ref } = suspect.leaf_request();
+        let image = self.decoder.decode(suspect.leaf_ref, bytes).ok();
         image.is_some_and(|image| parts.table(id).install_leaf(leaf_ref, image, &mut self.key))
     }
 }

@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use quorate_base::Block;
 use quorate_base::checksum::hash64;
-use quorate_base::planted::{self, Bug};
 
 use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
 use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
@@ -192,28 +191,22 @@ impl CheckpointWriter {
 
     /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for the next checkpoint.
     pub fn abandon(self, checkpoint: &mut CheckpointIndex) {
-        if planted::is(Bug::FreeWhenAbandoned) {
-            let is_freed = |number| self.stream.usage.extents.contains(&(number, 0));
-            checkpoint.usage.extents.retain(|extent| !is_freed(extent.0));
-        }
         checkpoint.undo = self.undo;
     }
 
     /// Sets an index entry, or removes it if `value` is empty. A step must set each key at most once, because an undo chunk is
     /// replayed in forward order. The step must then call `end_step`.
     fn set_entry(&mut self, index: &mut Table, key: &[u8], value: &mut Vec<u8>) {
-        let mut record_undo = |old: Option<&[u8]>, value: &mut Vec<u8>| {
+        let mut record_undo = |old: Option<&[u8]>| {
             self.step_undo.push(key, old.unwrap_or_default());
-            let Some(old) = old.map(Entry::decode_trusted) else { return };
-            self.stream.usage.remove(old.leaf_ref.location);
-            if planted::is(Bug::KeepOldNotes) || planted::is(Bug::KeepOldCount) {
-                corrupt_entry(&old, value);
+            if let Some(old) = old {
+                self.stream.usage.remove(Entry::decode_trusted(old).leaf_ref.location);
             }
         };
         if !value.is_empty() {
-            index.put_with(crate::TableKey::for_index(key), value, record_undo);
+            index.put_with(crate::TableKey::for_index(key), value, |old, _| record_undo(old));
         } else if let Some(old) = index.get(key) {
-            record_undo(Some(old), value);
+            record_undo(Some(old));
             index.remove(key);
         } else {
             return;
@@ -314,15 +307,5 @@ impl CheckpointWriter {
     /// Appends `scratch` to the stream.
     fn append(&mut self) -> Location {
         self.stream.append(&self.scratch, hash64(&self.scratch))
-    }
-}
-
-/// Implements planted bugs by copying the summaries or the record count of the old entry into the new one.
-fn corrupt_entry(old: &Entry<'_>, value: &mut Vec<u8>) {
-    let bytes = std::mem::take(value);
-    match Entry::decode(&bytes) {
-        Some(new) if planted::is(Bug::KeepOldNotes) => Entry { summaries: old.summaries, ..new }.encode(value),
-        Some(new) => Entry { leaf_ref: LeafRef { records: old.leaf_ref.records, ..new.leaf_ref }, ..new }.encode(value),
-        None => {}
     }
 }

@@ -4,8 +4,6 @@
 //! table, because every later write would then copy an inner node. Instead, it collects the dirty leaves in key order while
 //! writes continue. A write to a leaf that is not collected yet first preserves the old page for the checkpoint.
 
-use quorate_base::planted::{self, Bug};
-
 use super::image::LeafImage;
 use super::inner::{Children, Node};
 use super::leaf::{Leaf, ResidentLeaf};
@@ -100,7 +98,7 @@ impl ChangeTracker {
     #[cold]
     fn on_first_write(&mut self, leaf: &mut ResidentLeaf) {
         self.count_dirty(&leaf.page);
-        if self.is_uncollected(leaf) && !planted::is(Bug::CollectLaterChange) {
+        if self.is_uncollected(leaf) {
             self.preserved_pages.push(LeafImage(leaf.page.clone()));
         }
         leaf.generation = self.generation;
@@ -108,7 +106,7 @@ impl ChangeTracker {
 
     #[cold]
     fn retire_first_key(&mut self, leaf: &mut ResidentLeaf) {
-        if PageView(&leaf.page).count() > 0 && !planted::is(Bug::KeepRemovedLeaf) {
+        if PageView(&leaf.page).count() > 0 {
             PageView(&leaf.page).key(0).append_to(&mut self.stale_keys.bytes);
             self.stale_keys.ends.push(self.stale_keys.bytes.len());
         }
@@ -118,7 +116,7 @@ impl ChangeTracker {
     /// Wraps a page created by a split in a new dirty leaf.
     pub fn new_leaf(&mut self, page: Page) -> Leaf {
         self.count_dirty(&page);
-        Leaf::new(page, if planted::is(Bug::ForgetSplit) { FIRST_GENERATION } else { self.generation })
+        Leaf::new(page, self.generation)
     }
 
     fn count_dirty(&mut self, page: &[u8]) {
@@ -129,7 +127,7 @@ impl ChangeTracker {
     /// Whether the checkpoint in progress has yet to collect this leaf.
     fn is_uncollected(&self, leaf: &ResidentLeaf) -> bool {
         let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
-        let is_newer = leaf.generation == self.generation && !planted::is(Bug::CollectLaterChange);
+        let is_newer = leaf.generation == self.generation;
         let page = PageView(&leaf.page);
         leaf.generation > *saved_generation && !is_newer && page.count() > 0 && page.key(0).compare(next_key).is_ge()
     }

@@ -9,7 +9,6 @@
 //! add up to the low half of the digest, and two checkpoints can be compared without reading any leaf.
 
 use quorate_base::checksum::hash64;
-use quorate_base::planted::{self, Bug};
 
 use super::leaf::LeafRef;
 use super::page::{self, Key, PAGE_MAX, Page, PageView};
@@ -87,9 +86,8 @@ impl LeafDecoder {
 
     /// Parses the records in `bytes`, and verifies their count and checksum against `leaf_ref`.
     pub fn verify<'a>(&mut self, leaf_ref: LeafRef, bytes: &'a [u8]) -> Result<Records<'a>, CorruptionError> {
-        let is_trusted = planted::is(Bug::SkipLeafCheck);
         let is_valid = |(records, checksum): &(Records<'_>, u64)| {
-            (records.len() == leaf_ref.records as usize && *checksum == { leaf_ref.location.checksum }) || is_trusted
+            records.len() == leaf_ref.records as usize && *checksum == { leaf_ref.location.checksum }
         };
         Ok(self.parse(bytes).filter(is_valid).ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?.0)
     }

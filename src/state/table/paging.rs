@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use elsa::sync::FrozenMap;
-use quorate_base::planted::{self, Bug};
 
 use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Node};
@@ -181,9 +180,7 @@ impl Table {
             }
             // Compare the first key too: if the leaf was removed, `key` leads to a neighbour.
             Leaf::Resident(ResidentLeaf { page, generation, .. })
-                if (*generation <= saved_generation || planted::is(Bug::MoveChangedLeaf))
-                    && PageView(page).count() > 0
-                    && PageView(page).key(0) == *key =>
+                if *generation <= saved_generation && PageView(page).count() > 0 && PageView(page).key(0) == *key =>
             {
                 SavedLeaf::Resident(LeafImage(page.clone()))
             }
@@ -222,7 +219,7 @@ impl Table {
         for (index, leaf) in leaves.iter().enumerate().filter_map(|(index, leaf)| Some((index, leaf.resident()?))) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
-            } else if leaf.generation <= saved_generation || planted::is(Bug::EvictChanged) {
+            } else if leaf.generation <= saved_generation {
                 super::prefetch_line(leaf.page.as_ptr());
                 victims.push(index);
             }

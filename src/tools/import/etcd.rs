@@ -11,7 +11,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_base::planted::{self, Bug};
 use quorate_base::{ClusterId, Index};
 use quorate_bolt::records::{self, Change};
 use quorate_bolt::{Database, Error, Source};
@@ -193,9 +192,6 @@ fn import_database<S: Source>(
         }
     }
     users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
-    if planted::is(Bug::RandomImportSecret) {
-        secret.update(b"", &runtime::random().to_le_bytes());
-    }
     import.set_auth(users, secret.finish()).map_err(|_| Error::TooLong("the name of a user or role".into()))?;
     let compacted =
         if revision_bump > 0 { last_revision + revision_bump } else { snapshot::read_compact_revision(database)? };

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_base::work;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_door::{Consistency, Cx};
@@ -47,7 +46,6 @@ impl Session {
         }
         let consistency = match request.consistency_level(cx.cluster_view().time_since_leader_contact(cx.now)) {
             Ok(_) if request.is_retry => Consistency::Linearizable,
-            Ok(_) if planted::is(Bug::ReadKeyHere) => Consistency::Local,
             Ok(consistency) => consistency,
             Err(error) => return self.reject(cx, &error),
         };

@@ -1,7 +1,6 @@
 //! The events of a connection: bytes from the client, results from the pipeline, and alarms.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_wire::gzip::Compressor;
 use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, take_head};
@@ -12,7 +11,7 @@ use crate::archive::restore::UploadHead;
 use crate::blocking_queries::SharedResult;
 use crate::config::AclMode;
 use crate::edge::EdgeState;
-use crate::error::{ApiError, LEADERSHIP_LOST, NO_LEADER};
+use crate::error::{ApiError, LEADERSHIP_LOST};
 use crate::long_response::LongResponse;
 use crate::ops::ApplyResult;
 use crate::progress::Progress;
@@ -100,9 +99,8 @@ impl Session {
 
     /// Continues a TTL check update after its timer reset was sent. The reset reaches the leader before this read does.
     pub(crate) fn on_refresh(&mut self, cx: &mut Cx<'_>) {
-        let consistency = if planted::is(Bug::RefreshHere) { Consistency::Local } else { Consistency::Linearizable };
         match std::mem::take(&mut self.pending) {
-            Pending::Refresh(request) => self.read_state(cx, request, consistency),
+            Pending::Refresh(request) => self.read_state(cx, request, Consistency::Linearizable),
             other => self.pending = other,
         }
     }
@@ -156,7 +154,6 @@ impl Session {
             Outcome::Done { reply: bytes, .. } => {
                 ApplyResult::decode(bytes).and_then(|applied| finish(&request, &applied, &mut reply))
             }
-            Outcome::Unknown if planted::is(Bug::LostIsUndone) => Err(ApiError::new(500, NO_LEADER)),
             Outcome::Unknown => Err(ApiError::new(500, LEADERSHIP_LOST)),
         };
         result.err().into_iter().for_each(|error| reply.set_error(error));

@@ -1,6 +1,5 @@
 //! Parses requests that change keys or leases, and encodes their responses.
 
-use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::ops::{
     self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step, TTL_S_MAX,
     TXN_MAX, Target, Txn, flag, reply_flag,
@@ -282,7 +281,7 @@ pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 
 /// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of each step's reply.
 pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
-    let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);
+    let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
     put_number(out, 2, u64::from(succeeded));
     let (branch, mut rest) = (if succeeded { SUCCESS } else { FAILURE }, reply.body);
     for (_, op) in fields(request).filter(|(number, _)| *number == branch) {
@@ -309,7 +308,7 @@ pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
 
 /// Like `write_txn_response`, for a transaction that `parse_guarded` has recognised.
 pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
-    let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);
+    let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
     put_number(out, 2, u64::from(succeeded));
     let Some(step) = Reply::decode(&mut &reply.body[..]) else { return };
     let op_field = if succeeded { op_field::PUT } else { op_field::RANGE };

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use quorate_door::exchange::ToMover;
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core;
@@ -57,8 +56,7 @@ impl Session {
             Method::Range => {
                 let (key, end, mut options) = range::parse(message)?;
                 options.is_sampled = door.relays.should_sample();
-                let is_local = options.serializable || planted::is(Bug::LocalRange);
-                let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
+                let consistency = if options.serializable { Consistency::Local } else { Consistency::Linearizable };
                 let params = options.range_params();
                 cx.read(RealmId::Kv, consistency, token, |out| ops::write_range(out, key, end, &params));
                 phase = if end.is_empty() { Phase::Get(options) } else { Phase::Range(options) };
@@ -100,10 +98,6 @@ impl Session {
             Method::Revoke => propose(cx, token, Op::Revoke { lease: number_in(message, 1) })?,
             Method::KeepAlive => {
                 let lease = number_in(message, 1);
-                if planted::is(Bug::RenewAtOnce) {
-                    self.send_renewal(cx, stream, lease, 0, Some(1));
-                    return Ok(());
-                }
                 self.renew(door, cx, stream, lease);
                 return Ok(());
             }
@@ -283,7 +277,7 @@ impl Session {
     ) -> Result<(), Rejection> {
         let reply = ok_reply(bytes)?;
         let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
-        if reply.flags & reply_flag::PARTIAL != 0 && !planted::is(Bug::CutLongRange) {
+        if reply.flags & reply_flag::PARTIAL != 0 {
             let message = std::mem::take(&mut call.message);
             let (key, end, _) = range::parse(&message)?;
             request_view(cx, Consistency::Local, u64::from(stream), key, end);

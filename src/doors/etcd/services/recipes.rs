@@ -3,7 +3,6 @@
 //! Each contender creates a key, attached to its lease, under the prefix `NAME/`, and waits until the next older key is deleted.
 //! The owner of the oldest key holds the lock or is the leader. If a waiting client cancels or disconnects, its key is deleted.
 
-use quorate_base::planted::{self, Bug};
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, Delete, Grant, Op, Put, RangeResult, Record, Step, reply_flag};
 use quorate_realms::reply::{Reply, Status};
@@ -201,7 +200,7 @@ impl Session {
         if !std::mem::take(&mut recipe.found_own_key) {
             return Err(rpc_error(code::UNKNOWN, "mutex: session is expired"));
         }
-        if let Some((_, key)) = recipe.predecessor.take().filter(|_| !planted::is(Bug::LockPastOthers)) {
+        if let Some((_, key)) = recipe.predecessor.take() {
             recipe.watch_number = self.open_internal_watch(door, cx, stream, (&key, &[]), reply.revision);
             return self.wait_for_watch(stream, recipe);
         }

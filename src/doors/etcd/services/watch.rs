@@ -1,7 +1,6 @@
 //! The Watch service. One stream carries many watches, each with an id that is unique on that stream.
 
 use quorate_base::Nanos;
-use quorate_base::planted::{self, Bug};
 use quorate_door::watch::{Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, KEY_MAX, Record};
@@ -225,8 +224,7 @@ impl Session {
                     let ids = watches.ids.range((stream, i64::MIN)..=(stream, i64::MAX));
                     let numbers: Vec<u64> = ids.map(|(_, number)| *number).filter(is_covered).collect();
                     let is_live = |number: &u64| door.watches.is_live(&self.watch_set, *number, revision);
-                    let all_synced = numbers.iter().all(is_live) || planted::is(Bug::ProgressAhead);
-                    if !numbers.is_empty() && all_synced {
+                    if !numbers.is_empty() && numbers.iter().all(is_live) {
                         self.send_message(cx, stream, |out| put_response(out, &header, revision, -1, |_| {}));
                     }
                 }
@@ -275,7 +273,7 @@ impl Session {
                         put_varint(out, event.len() as u64);
                         out.extend_from_slice(event);
                     }
-                    let has_more = rest.peek().is_some() || (fragment && planted::is(Bug::NoLastPart));
+                    let has_more = rest.peek().is_some();
                     put_number(out, field::FRAGMENT, u64::from(has_more));
                 });
             });
@@ -357,7 +355,7 @@ impl Watcher for Session {
     }
 
     fn encode(event: &Record<'_>, prev_kv: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize {
-        put_event(out, event, prev_kv.filter(|_| !planted::is(Bug::UntoldBefore)))
+        put_event(out, event, prev_kv)
     }
 
     fn send_created(&mut self, cx: &mut Cx<'_>, number: u64, _next: u64, current_revision: Option<u64>) {
@@ -391,14 +389,14 @@ impl Watcher for Session {
         for group in page.iter() {
             let mut rest = group.bytes;
             while let Some((event, prev_kv)) = Record::decode_event(&mut rest) {
-                if watch.accepts(event.is_deletion()) || planted::is(Bug::UnfilteredHistory) {
+                if watch.accepts(event.is_deletion()) {
                     put_message(&mut buffered, 1, |out| {
                         put_event(out, &event, prev_kv.as_ref());
                     });
                 }
             }
         }
-        if page.sub_revision > 0 && !planted::is(Bug::SplitRevision) {
+        if page.sub_revision > 0 {
             watches.buffered_bytes += buffered.capacity();
             watch.buffered_events = buffered; // Wait for the remaining events: a revision is never split.
             return;

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
 use quorate_base::{MemberChange, Nanos};
 
 use crate::codec::methods::Method;
@@ -75,7 +74,7 @@ pub(crate) enum Phase {
 /// The key to delete if this call ends without success.
 pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     match &call.phase {
-        Phase::Recipe(recipe) if recipe.is_creator || planted::is(Bug::CleanUpAsServer) && !recipe.key.is_empty() => {
+        Phase::Recipe(recipe) if recipe.is_creator => {
             Some(OrphanedKey { key: recipe.key.clone(), create_revision: recipe.create_revision, user: call.user })
         }
         _ => None,

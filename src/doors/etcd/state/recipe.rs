@@ -9,7 +9,7 @@ use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn, flag};
 use quorate_state::RealmId;
 
-use crate::realm::{TOKEN_IGNORED, kv_write, propose};
+use crate::realm::{TOKEN_IGNORED, kv_write};
 use crate::state::session::Session;
 
 /// The state of a call to the Lock or Election service. "Recipe" is ZooKeeper's term for such primitives built on keys.
@@ -118,12 +118,5 @@ impl OrphanedKey {
         let payload = txn_if_created_at(&self.key, self.create_revision, vec![delete], Vec::new()).encode();
         // Route the outcome to the door, because during a move the write must be forwarded even if the connection has closed.
         cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| out.extend_from_slice(&payload));
-    }
-
-    /// Deletes the key unconditionally, with the server's permissions. This is wrong on purpose: only the planted bug
-    /// `CleanUpAsServer` calls it.
-    pub fn remove_as_server(self, cx: &mut Cx<'_>) {
-        cx.user = ops::INTERNAL_USER;
-        let _ = propose(cx, TOKEN_IGNORED, Op::Delete(Delete { key: self.key, ..Delete::default() }));
     }
 }

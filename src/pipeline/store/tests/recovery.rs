@@ -373,10 +373,6 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
 /// truncation increments, show that it is no longer valid.
 #[test]
 fn truncated_batches_do_not_reappear() {
-    check_truncated_batch_is_ignored();
-}
-
-fn check_truncated_batch_is_ignored() {
     let params = Params::tiny();
     let mut harness = Harness::new(new_disk(3, &params), &params);
     let batches: Vec<Batch> = (0..4).map(|_| harness.append(1, 300)).collect();
@@ -483,42 +479,4 @@ fn bad_directories_are_reported_and_left_unchanged() {
     )
     .unwrap_err();
     assert!(matches!(error, OpenError::Exists { .. }) && formatted_disk.files == disk.files);
-}
-
-/// Enables each deliberate bug of the journal in turn, and asserts that the check paired with it fails.
-#[cfg(feature = "planted")]
-#[test]
-fn planted_bugs_are_found() {
-    use damage::{damage_one_copy_each, flip_every_byte, flip_every_byte_single_node};
-    use quorate_base::planted::{Bug, choose};
-    let previous_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|_| {}));
-    let is_detected = |bug, property: fn()| {
-        choose(Some(bug));
-        let panicked = std::panic::catch_unwind(property).is_err();
-        choose(None);
-        panicked
-    };
-    let power_loss_check: fn() = || _ = run_power_loss(0..100);
-    let one_copy_check: fn() = || damage_one_copy_each(20);
-    let cases: [(Bug, fn()); 14] = [
-        (Bug::SkipChainCheck, check_truncated_batch_is_ignored),
-        (Bug::AckBeforeFlush, power_loss_check),
-        (Bug::AckWithGap, power_loss_check),
-        (Bug::AckWithoutHeader, power_loss_check),
-        (Bug::LateWriteOnReusedSlot, power_loss_check),
-        (Bug::SkipCompletionFence, power_loss_check),
-        (Bug::MarkBeforeFlush, power_loss_check),
-        (Bug::RecycleTooMuch, power_loss_check),
-        (Bug::OldestSuperblock, power_loss_check),
-        (Bug::OverwriteSuperblock, power_loss_check),
-        (Bug::NackCorruptSlot, flip_every_byte),
-        (Bug::CutAtFirstBadSum, one_copy_check),
-        (Bug::SkipPositionCheck, one_copy_check),
-        (Bug::IgnoreWatermark, flip_every_byte_single_node),
-    ];
-    let missed: Vec<Bug> =
-        cases.into_iter().filter(|&(bug, property)| !is_detected(bug, property)).map(|(bug, _)| bug).collect();
-    std::panic::set_hook(previous_hook);
-    assert!(missed.is_empty(), "not found: {missed:?}");
 }

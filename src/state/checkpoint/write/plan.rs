@@ -2,8 +2,6 @@
 
 use std::ops::Bound;
 
-use quorate_base::planted::{self, Bug};
-
 use super::{CheckpointWriter, Phase, WriteStep};
 use crate::checkpoint::index::Entry;
 use crate::checkpoint::{CheckpointIndex, Location, StateParts, split_key};
@@ -71,7 +69,7 @@ impl CheckpointWriter {
             return;
         };
         let (previous, entry) = (previous.to_vec(), Entry::decode_trusted(value));
-        if entry.modified_index != self.index && !planted::is(Bug::RemoveWithoutTrace) {
+        if entry.modified_index != self.index {
             // `set_entry` releases the old entry's location, but this leaf stays where it is. Add the location once more to
             // compensate.
             self.stream.usage.add(entry.leaf_ref.location);

@@ -12,10 +12,6 @@ use crate::store::harness::Harness;
 
 #[test]
 fn no_flipped_byte_causes_silent_loss() {
-    flip_every_byte();
-}
-
-pub(super) fn flip_every_byte() {
     let params = smallest_params();
     let (disk, batches) = durable_log(3, &params, 5, 1500);
     let mut unknown_count = 0;
@@ -32,10 +28,6 @@ pub(super) fn flip_every_byte() {
 
 #[test]
 fn a_single_node_never_loses_data_silently_to_a_flipped_byte() {
-    flip_every_byte_single_node();
-}
-
-pub(super) fn flip_every_byte_single_node() {
     let params = smallest_params();
     let (disk, batches) = durable_log(1, &params, 4, 300);
     let mut rejections = 0;
@@ -97,11 +89,7 @@ pub(super) fn corrupt_page(disk: &mut TestDisk, file: u32, offset: u64, rng: &mu
 /// log in any order.
 #[test]
 fn any_one_copy_of_every_batch_may_be_damaged() {
-    damage_one_copy_each(60);
-}
-
-pub(super) fn damage_one_copy_each(seeds: u64) {
-    for seed in 0..seeds {
+    for seed in 0..60 {
         let mut rng = Rng::new(seed);
         let params = Params::tiny();
         let bytes = rng.between(100, 9000) as usize;
@@ -149,11 +137,7 @@ pub(super) fn damage_one_copy_each(seeds: u64) {
 /// absent, and all must be repairable.
 #[test]
 fn lost_page_ranges_can_be_repaired() {
-    corrupt_page_ranges(200);
-}
-
-fn corrupt_page_ranges(seeds: u64) {
-    for seed in 0..seeds {
+    for seed in 0..200 {
         let mut rng = Rng::new(seed);
         let params = Params::tiny();
         let (mut disk, batches) = durable_log(3, &params, 40, rng.clone().between(100, 9000) as usize);
