@@ -4,9 +4,6 @@
 
 mod consul;
 mod etcd;
-mod native;
-mod world;
-mod zk;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -35,7 +32,7 @@ struct Target {
     round: fn(&mut Rng) -> bool,
 }
 
-/// Every decoder has an entry here.
+/// The fuzzers in `tests/fuzz` cover the doors and the peer port. The importers of ZooKeeper and etcd have their own tests.
 const TARGETS: &[Target] = &[
     Target { name: "batch", round: fuzz_batch },
     Target { name: "batch-head", round: fuzz_batch_header },
@@ -43,19 +40,11 @@ const TARGETS: &[Target] = &[
     Target { name: "superblock", round: fuzz_superblock },
     Target { name: "snapshot-trailer", round: fuzz_trailer },
     Target { name: "config", round: fuzz_config },
-    Target { name: "native-frame", round: native::fuzz_frame },
-    Target { name: "native-write", round: native::fuzz_write },
-    Target { name: "native-session", round: native::fuzz_session },
-    Target { name: "zk-session", round: zk::fuzz_session },
-    Target { name: "zk-import", round: zk::fuzz_import },
     Target { name: "etcd-headers", round: etcd::fuzz_headers },
     Target { name: "etcd-json", round: etcd::fuzz_json },
-    Target { name: "etcd-file", round: etcd::fuzz_data_file },
     Target { name: "http-head", round: consul::fuzz_request_parser },
-    Target { name: "consul-session", round: consul::fuzz_session },
     Target { name: "consul-filter", round: consul::fuzz_filter },
     Target { name: "consul-hcl", round: consul::fuzz_rules },
-    Target { name: "consul-dns", round: consul::fuzz_dns },
     Target { name: "consul-snapshot", round: consul::fuzz_snapshot },
 ];
 

@@ -4,11 +4,9 @@ mod append;
 mod apply;
 mod core;
 mod echo;
-mod fanout;
 mod fuzz;
 mod hollow;
 mod journal;
-mod pages;
 mod table;
 
 use clap::{Parser, Subcommand};
@@ -26,12 +24,8 @@ enum Command {
     Table(table::Args),
     /// Measure synced direct writes for each sync method, with two sizes and one to eight writes in flight.
     Append(append::Args),
-    /// Measure synced log writes during concurrent page I/O, and the raw limits of the disk.
-    Pages(pages::Args),
     /// Echo frames on the server's event loop, as a lower bound on the cost of any door.
     Echo(echo::Args),
-    /// Send a few bytes on each of thousands of connections, as a lower bound on the cost of fan-out.
-    Tell(fanout::Args),
     /// Apply puts to the state machine alone.
     Apply(apply::Args),
     /// Run three nodes that do the minimum work for a durable write, as a baseline for the server.
@@ -50,9 +44,7 @@ fn main() {
     let result = match Args::parse().command {
         Command::Table(args) => table::run(args),
         Command::Append(args) => append::run(args),
-        Command::Pages(args) => pages::run(args),
         Command::Echo(args) => echo::run(args),
-        Command::Tell(args) => fanout::run(args),
         Command::Apply(args) => apply::run(args),
         Command::Hollow(args) => hollow::run(args),
         Command::Core(args) => core::run(args),

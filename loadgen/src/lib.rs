@@ -13,8 +13,8 @@ mod commands;
 mod jobs;
 mod load;
 mod null;
-pub mod plan;
-pub mod results;
+mod plan;
+mod results;
 mod sessions;
 #[cfg(test)]
 mod tidy;

@@ -173,14 +173,6 @@ fn a_check_finds_a_stale_chart_of_the_readme() {
 }
 
 #[test]
-fn a_packed_folder_has_spectra_in_its_own_report() {
-    let project = project();
-    assert!(report(project.path(), &["results/2-new"]).status.success());
-    let page = fs::read_to_string(project.path().join("results/2-new/report.html")).expect("made");
-    assert!(page.contains("Percentile spectra"));
-}
-
-#[test]
 fn usage_errors_are_explained() {
     let project = project();
     for (flags, advice) in

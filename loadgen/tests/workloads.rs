@@ -373,7 +373,7 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
 fn listed_workloads() -> BTreeSet<String> {
     let output = Command::new(LOADGEN).arg("list").output().expect("loadgen starts");
     let text = String::from_utf8(output.stdout).expect("text");
-    let names = text.lines().filter(|line| !line.starts_with(' ') && !line.starts_with("not yet"));
+    let names = text.lines().filter(|line| !line.starts_with(' '));
     names.map(str::to_string).collect()
 }
 

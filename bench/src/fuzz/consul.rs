@@ -1,23 +1,17 @@
-//! Fuzz targets for the Consul door and importer. The inputs are corrupted requests, filters, ACL rules, DNS queries and
+//! Fuzz targets for the parsers of the Consul door and importer. The inputs are corrupted requests, filters, ACL rules and
 //! snapshots from real clients and servers.
 
 use std::io::{Read, Write};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use quorate_base::Rng;
-use quorate_base::ports::{CloseReason, Datagrams, NetEvent};
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
-use quorate_doors::consul::{Config, Consul, LISTENER};
-use quorate_doors::{Doors, consul_dns};
-use quorate_pipeline::edge::harness::conn;
 use quorate_realms::catalog::restore::CatalogImporter;
 use quorate_wire::filter::{FieldType, Fields, Filter};
 use quorate_wire::hcl;
 use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
-use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
-use super::world::World;
 use super::{corrupt, edge_case_u64};
 
 /// Requests captured from Consul's CLI, its Go client, curl and Python, one per line. CRLF is escaped as `\r\n`.
@@ -120,72 +114,6 @@ pub fn fuzz_request_parser(rng: &mut Rng) -> bool {
     parsed.last().is_some_and(|last| last.len() > 3)
 }
 
-fn doors() -> Doors {
-    let mut config = Config { acl_mode: "allow".parse().expect("a word that it knows"), ..Config::default() };
-    config.secrets.management = "root".into();
-    let dns = consul_dns::Dns::new(Arc::default(), 7, || 0);
-    Doors { consul: Some(Consul::new(0, config.into())), consul_dns: Some(dns), ..Doors::default() }
-}
-
-/// The statuses of all responses. Each response must be complete.
-fn statuses(mut input: &[u8]) -> Vec<u16> {
-    let mut codes = Vec::new();
-    while !input.is_empty() {
-        let Ok(Some(mut response)) = take_head::<HEADERS_MAX>(&mut input) else {
-            panic!("no response: {}", input.escape_ascii())
-        };
-        if response.status == 100 {
-            continue;
-        }
-        assert!(response.headers().body_framing().is_some(), "the framing is ambiguous");
-        match response.take_body(&mut input, 1 << 30).expect("a valid body") {
-            BodyStatus::Complete => {}
-            BodyStatus::Partial => panic!("the body is incomplete"),
-            BodyStatus::UntilClose => input = &[], // An HTTP/1.0 body extends to the end of the input.
-        }
-        codes.push(response.status);
-    }
-    codes
-}
-
-/// Sends a request on the first connection, with the management token.
-fn send_request(world: &mut World, request: &str, body: &str) -> Vec<u16> {
-    let length = body.len();
-    let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: root\r\nContent-Length: {length}\r\n\r\n");
-    world.send_bytes(0, format!("{head}{body}").as_bytes());
-    world.run_until_idle();
-    statuses(&world.output.remove(&0).unwrap_or_default())
-}
-
-/// Sends corrupted requests in random chunks on one connection, and checks that a second connection is still served.
-pub fn fuzz_session(rng: &mut Rng) -> bool {
-    let mut world = World::new(doors());
-    let mut stream = Vec::new();
-    (0..rng.between(1, 6)).for_each(|_| put_request(rng, &mut stream));
-    [0, 1].into_iter().for_each(|slot| world.harness.connect(conn(slot), LISTENER));
-    let mut offset = 0;
-    while offset < stream.len() {
-        let end = (offset + rng.between(1, 600) as usize).min(stream.len());
-        world.send_bytes(1, &stream[offset..end]);
-        offset = end;
-        if rng.chance(0.3) {
-            world.run_until_idle();
-        }
-    }
-    world.run_until_idle();
-    let status_codes = statuses(&world.output.remove(&1).unwrap_or_default());
-    for (request, body) in [("PUT /v1/kv/mine", "1"), ("GET /v1/kv/mine?raw", "")] {
-        assert_eq!(send_request(&mut world, request, body), [200], "the other is served");
-    }
-    for slot in [0, 1] {
-        if !world.harness.net.closed.contains(&slot) {
-            world.harness.close(slot, CloseReason::Closed);
-        }
-    }
-    world.run_until_idle();
-    status_codes.last() == Some(&200)
-}
-
 const FILTERS: &[&str] = &[
     r#"Service.Tags contains "eu" and not Meta.canary is empty"#,
     r#"Node == "a" or (Checks.Status != passing and Service.Port == 80)"#,
@@ -252,35 +180,6 @@ pub fn fuzz_rules(rng: &mut Rng) -> bool {
     let json = serde_json::to_string(&parsed).expect("it can be written");
     assert_eq!(hcl::parse(&json), Ok(parsed), "{text}");
     true
-}
-
-/// DNS queries captured from dig and glibc, hex-encoded.
-const QUESTIONS: &str = include_str!("captured/dns.txt");
-
-/// Checks that a DNS query gets at most one response, which has the query's id and respects the size limit.
-pub fn fuzz_dns(rng: &mut Rng) -> bool {
-    let lines: Vec<&str> = QUESTIONS.lines().collect();
-    let mut world = World::new(doors());
-    let service_json = r#"{"Name":"web","Tags":["eu"],"Port":80}"#;
-    world.harness.connect(conn(0), LISTENER);
-    assert_eq!(send_request(&mut world, "PUT /v1/agent/service/register", service_json), [200]);
-    let mut is_answered = |_| {
-        let mut question: Vec<u8> = hex::decode(rng.pick(&lines)).expect("hex");
-        corrupt(rng, &mut question);
-        let (mut datagrams, from) = (Datagrams::default(), std::net::SocketAddr::from(([10, 0, 0, 1], 53)));
-        datagrams.push(from, |out| out.extend_from_slice(&question));
-        let event = NetEvent::Datagrams { listener: consul_dns::LISTENER, datagrams: &datagrams };
-        world.harness.edge.on_net(world.harness.now, event, &mut world.harness.net);
-        world.run_until_idle();
-        let answers = std::mem::take(&mut world.harness.net.datagrams);
-        assert!(answers.len() <= 1);
-        answers.first().is_some_and(|(_, to, answer)| {
-            assert!(*to == from && answer[..2] == question[..2] && answer[2] & 0x80 != 0);
-            assert!(answer.len() <= 512 || question.len() > 12 && answer.len() <= 4096);
-            answer[3] & 0xf == 0
-        })
-    };
-    (0..20).filter(|index| is_answered(*index)).count() > 10
 }
 
 /// A file written by `consul snapshot save`.

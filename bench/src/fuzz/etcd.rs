@@ -1,11 +1,7 @@
-//! Fuzz targets for the etcd door and importer. The inputs are corrupted HPACK blocks, JSON and data files from real clients and
-//! servers.
-
-use std::io::Read;
-use std::sync::OnceLock;
+//! Fuzz targets for the codecs of the etcd door. The inputs are corrupted HPACK blocks and JSON from real clients and servers.
 
 use quorate_base::Rng;
-use quorate_bolt::{Database, Error};
+
 use quorate_wire::{hpack, json};
 
 use super::corrupt;
@@ -88,70 +84,4 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         accepted = true;
     }
     accepted
-}
-
-const FILES: [&[u8]; 4] = [
-    include_bytes!("../../../src/bolt/captured/fresh.db.gz"),
-    include_bytes!("../../../src/bolt/captured/once.db.gz"),
-    include_bytes!("../../../src/bolt/captured/twice.db.gz"),
-    include_bytes!("../../../src/bolt/captured/nested.db.gz"),
-];
-
-/// Recomputes the checksum of a meta page, so that the input reaches the later checks.
-fn fix_meta_checksum(file: &mut [u8], page: usize) {
-    if let Some(meta) = file.get_mut(page + 16..page + 80) {
-        let step = |checksum: u64, byte: &u8| (checksum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-        let checksum = meta[..56].iter().fold(0xcbf2_9ce4_8422_2325, step);
-        meta[56..].copy_from_slice(&checksum.to_le_bytes());
-    }
-}
-
-/// Checks that a file that `validate` accepts can be read completely.
-pub fn fuzz_data_file(rng: &mut Rng) -> bool {
-    static UNPACKED: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
-    let files = UNPACKED.get_or_init(|| {
-        let unpack = |file: &&[u8]| {
-            let mut bytes = Vec::new();
-            flate2::read::GzDecoder::new(*file).read_to_end(&mut bytes).expect("a captured file");
-            bytes.truncate(bytes.len() / 1024 * 1024); // Drop the trailing checksum, which would detect every change.
-            bytes
-        };
-        FILES.iter().map(unpack).collect()
-    });
-    let mut file = rng.pick(files).clone();
-    for _ in 0..rng.below(4) {
-        // Corrupting page and element headers finds more bugs than corrupting the data.
-        let page = rng.below(file.len() as u64 / 1024) as usize * 1024;
-        let max_offset = if rng.chance(0.7) { 96 } else { 1024 };
-        let offset = page + rng.below(max_offset) as usize;
-        match rng.below(3) {
-            0 => file[offset] ^= 1 << rng.below(8),
-            1 => file[offset] = *rng.pick(&[0, 1, 0x7f, 0x80, 0xff]),
-            _ => {
-                let source = rng.below(file.len() as u64 / 1024) as usize * 1024;
-                file.copy_within(source..source + 1024, page);
-            }
-        }
-    }
-    if rng.chance(0.5) {
-        [0, 1024, 4096].into_iter().for_each(|page| fix_meta_checksum(&mut file, page));
-    }
-    let walk = || -> Result<u64, Error> {
-        let mut database = Database::open(&file[..])?;
-        let keys = database.validate()?;
-        let (mut names, mut count) = (Vec::new(), 0);
-        let mut root = database.root().expect("it was checked");
-        while let Some(entry) = root.next().expect("it was checked") {
-            names.extend(entry.is_bucket.then(|| String::from_utf8(entry.key.to_vec()).ok()).flatten());
-        }
-        for name in names {
-            let mut bucket = database.bucket(&name).expect("it was checked").expect("it was there");
-            while bucket.next().expect("it was checked").is_some() {
-                count += 1;
-            }
-        }
-        assert!(count <= keys + file.len() as u64 / 16);
-        Ok(keys)
-    };
-    walk().is_ok()
 }

@@ -114,18 +114,9 @@ impl LoadSpec {
     }
 }
 
-/// Known workloads that are not implemented yet.
-const UNIMPLEMENTED: &str = "zk10-bcast zk10-barrier zkdoc-faults zksmoke zklat-cores zkbrown zab-tput zab-lat etcd-demo-get \
-    etcd-watch-mem etcd-rw-heatmap rk-create rk-mixed k8s-nodelease lock-many stm-lock queue config-blob failover-cut transfer disk-slow";
-
 pub fn find(name: &str) -> Result<WorkloadKind, String> {
-    match WORKLOADS.iter().find(|workload| workload.name == name).map(|workload| workload.kind) {
-        Some(kind) => Ok(kind),
-        None if UNIMPLEMENTED.split(' ').any(|candidate| candidate == name) => {
-            Err(format!("workload {name} is not implemented yet"))
-        }
-        None => Err(format!("there is no workload {name}; `loadgen list` shows all")),
-    }
+    let workload = WORKLOADS.iter().find(|workload| workload.name == name);
+    Ok(workload.ok_or_else(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))?.kind)
 }
 
 pub fn description(name: &str) -> Option<&'static str> {
@@ -168,7 +159,6 @@ pub fn list() -> String {
         };
         let _ = writeln!(text, "    source: {}; published: {}", workload.source, workload.published);
     }
-    let _ = writeln!(text, "not yet: {}", UNIMPLEMENTED.replace(' ', ", "));
     text
 }
 
@@ -188,7 +178,6 @@ mod tests {
         let ratio = small("zk10-ratio");
         assert_eq!((ratio.conns, ratio.depth, ratio.keys), (25, 100, 1000));
         assert_eq!((small("etcd-put-1").conns, small("failover-kill").conns), (1, 9));
-        assert!(find("disk-slow").unwrap_err().contains("not implemented yet"));
         assert!(find("nothing").unwrap_err().contains("no workload"));
         let text = list();
         assert!(text.contains("    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"));

@@ -1,11 +1,9 @@
 //! Generates tables and pages, using only the numbers in raw result files. `folder` reads a results folder. `tables` writes its
-//! README.md, and `page` writes its report.html with the charts from `plot`. `index` writes the overview of all folders, and
-//! `site` writes the static site.
+//! README.md, `index` writes the overview of all folders, and `site` writes the static site with the charts from `plot`.
 
 mod axis;
 mod folder;
 mod index;
-mod page;
 mod plot;
 mod site;
 mod tables;
@@ -80,8 +78,6 @@ impl ReportFiles {
 
 fn generate(dir: &Path) -> Result<ReportFiles, String> {
     let folder = folder::ResultsFolder::read(dir)?;
-    let mut files =
-        vec![(dir.join("README.md"), tables::readme(&folder)), (dir.join("report.html"), page::html(&folder))];
-    files.extend(page::plots(&folder).into_iter().map(|(name, svg)| (dir.join("plots").join(name), svg)));
+    let files = vec![(dir.join("README.md"), tables::readme(&folder))];
     Ok(ReportFiles::from_texts(files, folder.read_errors))
 }

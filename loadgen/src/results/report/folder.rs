@@ -33,10 +33,6 @@ pub struct Workload {
     /// The name of the underlying workload in `loadgen list`, used to look up published results.
     #[serde(default)]
     pub of: String,
-    /// The percentage of reads, used as the x value in sweep charts.
-    pub reads: Option<f64>,
-    /// The number of clients, used as the x value in sweep charts.
-    pub clients: Option<f64>,
 }
 
 /// A performance target for one metric, or for its ratio between two systems.

@@ -56,7 +56,7 @@ pub fn readme(folder: &ResultsFolder) -> String {
     let _ = writeln!(
         text,
         "Made by `{}`{}{}; every figure is the median of its rounds with the least and the greatest beside it, from \
-         the raw files in `runs.tar.gz`. `loadgen report` makes this page again, and `report.html` with its plots.\n",
+         the raw files in `runs.tar.gz`. `loadgen report` regenerates this page.\n",
         series.command,
         if series.date.is_empty() { "" } else { " on " },
         series.date,

@@ -171,7 +171,7 @@ pub fn draw_curves(
     y: (&'static str, Scale),
     lines: Vec<Line>,
 ) -> Option<Drawing> {
-    Chart { x: (x, Scale::Log), y, lines, events: Vec::new(), ticks }.draw(WIDTH, HEIGHT)
+    Chart { x: (x, Scale::Log), y, lines, ticks }.draw(WIDTH, HEIGHT)
 }
 
 /// A labelled row of dots.

@@ -5,7 +5,6 @@ use std::fmt::Write;
 use super::figure::{self, Figure, Topic};
 use super::{Section, featured_figure};
 use crate::results::report::axis::escape;
-use crate::results::report::page::inline_to_html;
 
 const STYLE: &str = include_str!("style.css");
 
@@ -87,6 +86,19 @@ fn render_overview(sections: &[Section], featured: &[(&Section, &Figure)]) -> St
         );
     }
     html + "</div>\n"
+}
+
+/// Converts Markdown's bold text and code spans to HTML.
+fn inline_to_html(text: &str) -> String {
+    let wrap_pairs = |text: &str, delimiter: &str, tag: &str| {
+        let mut parts = text.split(delimiter);
+        let mut out = parts.next().unwrap_or_default().to_string();
+        for (index, part) in parts.enumerate() {
+            let _ = write!(out, "<{}{tag}>{part}", if index % 2 == 0 { "" } else { "/" });
+        }
+        out
+    };
+    wrap_pairs(&wrap_pairs(&escape(text), "**", "b"), "`", "code")
 }
 
 fn chart_count_label(charts: usize) -> String {
