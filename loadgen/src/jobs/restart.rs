@@ -13,18 +13,12 @@ use crate::clock::{Clock, SECOND};
 use crate::load::fault;
 use crate::load::probe;
 use crate::load::record::histogram;
-use crate::load::run::{self, RunError, RunObserver};
+use crate::load::run::{self, NoopObserver, RunError};
 use crate::plan::Plan;
 
 const TIMEOUT: u64 = 300 * SECOND;
 const DEPTH: usize = 32;
 const KEYS: u64 = 10_000;
-
-struct NoopObserver;
-
-impl RunObserver for NoopObserver {
-    fn on_second(&mut self, _plan: &Plan, _elapsed_secs: u64, _stats: &crate::load::record::Stats) {}
-}
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let command = plan.restart.as_ref().expect("checked with the plan");

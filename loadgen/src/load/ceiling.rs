@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde::Serialize;
 
-use crate::load::run::{self, RunError, RunObserver};
+use crate::load::run::{self, NoopObserver, RunError};
 use crate::plan::{self, Plan};
 use crate::types::Job;
 
@@ -30,12 +30,6 @@ impl Drop for NullServer {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-struct NoopObserver;
-
-impl RunObserver for NoopObserver {
-    fn on_second(&mut self, _plan: &Plan, _elapsed_secs: u64, _stats: &crate::load::record::Stats) {}
 }
 
 /// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, and for jobs whose rate the client does not determine.

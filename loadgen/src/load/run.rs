@@ -131,13 +131,13 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(participants: usize) -> Shared {
+    pub fn new(participants: usize, stop: Arc<AtomicBool>) -> Shared {
         Shared {
             barrier: Barrier::new(participants),
             failed: AtomicBool::new(false),
             error: Mutex::new(None),
             origin: AtomicU64::new(0),
-            stop: stop_flag(),
+            stop,
             last_error: Mutex::new(None),
             notes: Mutex::new(Vec::new()),
         }
@@ -191,6 +191,13 @@ pub fn choose_servers(mut plan: Plan) -> Result<Plan, String> {
     Ok(plan)
 }
 
+/// An observer that ignores the statistics.
+pub struct NoopObserver;
+
+impl RunObserver for NoopObserver {
+    fn on_second(&mut self, _plan: &Plan, _elapsed_secs: u64, _stats: &Stats) {}
+}
+
 /// Runs the plan. If `history` is given, each thread records its history in a file derived from that path.
 pub fn run(plan: &Plan, history: Option<&PathBuf>, observer: &mut dyn RunObserver) -> Result<Measurement, RunError> {
     match plan.target {
@@ -222,7 +229,7 @@ fn run_with<D: Driver>(
         1 => None,
         _ => Some(ProcessPool::spawn(plan, history, clock).map_err(RunError::Local)?),
     };
-    let shared = Shared::new(1 + if processes.is_some() { plan.procs } else { plan.threads });
+    let shared = Shared::new(1 + if processes.is_some() { plan.procs } else { plan.threads }, stop_flag());
     thread::scope(|scope| {
         match &processes {
             Some(processes) => processes.spawn_proxies(scope, &shared, &tick_tx),
@@ -367,6 +374,9 @@ fn coordinate(
     if let Some(message) = watcher_stats.as_ref().and_then(|watcher_stats| watcher_stats.error.as_ref()) {
         shared.add_note(format!("a watcher was lost: {message}"));
     }
+    if let Some(error) = shared.error.lock().expect("no thread panics with it").take() {
+        shared.add_note(format!("a load thread failed: {}", error.into_message()));
+    }
     let notes = std::mem::take(&mut *shared.notes.lock().expect("no thread panics with it"));
     let servers = plan.pids.iter().zip(before).zip(last_usage);
     Some(Measurement {
@@ -399,4 +409,28 @@ fn total_usage(usages: &[Option<Usage>]) -> Usage {
         disk_write_bytes: total.disk_write_bytes + usage.disk_write_bytes,
         context_switches: total.context_switches + usage.context_switches,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::output::find_problems;
+
+    #[test]
+    fn an_error_of_a_load_thread_makes_the_result_partial() {
+        let plan = crate::plan::tests::plan("--warmup 0 --secs 1").unwrap();
+        let shared = &Shared::new(2, Arc::default());
+        let (tick_tx, ticks) = channel();
+        let measurement = thread::scope(|scope| {
+            // This thread acts as a worker that completes the set-up, waits for the start, and then fails.
+            scope.spawn(move || {
+                (0..=SETUP_STEPS).for_each(|_| assert!(shared.finish_step(Ok(()))));
+                *shared.error.lock().unwrap() = Some(RunError::Local("epoll: bad file descriptor".into()));
+                drop(tick_tx);
+            });
+            coordinate(&plan, Clock::start(), shared, &GapTracker::default(), &ticks, None, &mut NoopObserver)
+        });
+        let problems = find_problems(&plan, &measurement.unwrap());
+        assert!(problems.partial.iter().any(|problem| problem.contains("bad file descriptor")), "{problems:?}");
+    }
 }

@@ -18,7 +18,7 @@ use crate::clock::{Clock, SECOND};
 use crate::cluster::procfs;
 use crate::load::record::{GapTracker, SerializedStats};
 use crate::load::recorder::Tick;
-use crate::load::run::{RunError, Shared, run_worker};
+use crate::load::run::{RunError, Shared, run_worker, stop_flag};
 use crate::load::worker::SETUP_STEPS;
 use crate::plan::Plan;
 use crate::types::Protocol;
@@ -239,7 +239,7 @@ pub fn run_child() -> Result<(), String> {
 fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
     let plan = &config.plan;
     let clock = Clock::from_epoch(config.epoch);
-    let shared = Shared::new(plan.threads + 1);
+    let shared = Shared::new(plan.threads + 1, stop_flag());
     let gap_tracker = Arc::new(GapTracker::recording());
     let (tick_tx, ticks) = channel();
     thread::scope(|scope| {

@@ -28,12 +28,20 @@ const STAT_LEN: usize = 68;
 /// The byte offset of the data version within a Stat.
 const VERSION_OFFSET: usize = 32;
 
+/// The progress of a scan, which consists of several requests.
+#[derive(Clone, Copy)]
+struct ScanState {
+    replies_left: u32,
+    /// The verdict of the first request that failed, or `Ok`.
+    verdict: Verdict,
+}
+
 pub struct ZkDriver {
     spec: Arc<RequestSpec>,
     kinds: Vec<OpKind>,
     rmw_states: Vec<RmwState>,
-    /// The number of outstanding replies of each scan, indexed by tag.
-    scan_replies_left: Vec<u32>,
+    /// Indexed by tag.
+    scans: Vec<ScanState>,
     /// The xids of pending reads whose preceding `sync` failed.
     failed_syncs: Vec<i32>,
     session: Session,
@@ -46,7 +54,7 @@ impl Driver for ZkDriver {
             spec: spec.clone(),
             kinds: vec![OpKind::Read; depth],
             rmw_states: vec![RmwState::default(); depth],
-            scan_replies_left: vec![0; depth],
+            scans: vec![ScanState { replies_left: 0, verdict: Verdict::Ok }; depth],
             failed_syncs: Vec::new(),
             session: Session::new(&spec.access, SESSION_MS),
         }
@@ -106,7 +114,7 @@ impl Driver for ZkDriver {
             // that request.
             OpKind::Scan => {
                 let xid = xid | SCAN_BIT;
-                self.scan_replies_left[tag as usize] = op.stamp as u32 + 1;
+                self.scans[tag as usize] = ScanState { replies_left: op.stamp as u32 + 1, verdict: Verdict::Ok };
                 for index in 0..op.stamp {
                     let frame = self.begin_get_data((op.key + index) % self.spec.keys, xid, out);
                     end_frame(out, frame);
@@ -175,14 +183,14 @@ impl ZkDriver {
         if xid & SCAN_BIT != 0 {
             let tag = (xid & !SCAN_BIT) as u32;
             let unexpected_reply = || DecodeError(format!("a reply to xid {xid}, which was never sent"));
-            let remaining = self
-                .scan_replies_left
-                .get_mut(tag as usize)
-                .filter(|remaining| **remaining > 0)
-                .ok_or_else(unexpected_reply)?;
-            *remaining -= 1;
-            if *remaining == 0 {
-                completions.push(Completion { tag, verdict: verdict_of(OpKind::Scan, err), revision: 0, stamp: 0 });
+            let scan =
+                self.scans.get_mut(tag as usize).filter(|scan| scan.replies_left > 0).ok_or_else(unexpected_reply)?;
+            scan.replies_left -= 1;
+            if scan.verdict == Verdict::Ok {
+                scan.verdict = verdict_of(OpKind::Scan, err);
+            }
+            if scan.replies_left == 0 {
+                completions.push(Completion { tag, verdict: scan.verdict, revision: 0, stamp: 0 });
             }
             return Ok(());
         }
@@ -407,6 +415,20 @@ mod tests {
         let mut completions = Vec::new();
         assert_eq!(zk.decode(&frames, &mut out, &mut completions), Ok(frames.len()));
         assert_eq!(completions[0].verdict, Verdict::Unknown(CONNECTION_LOSS));
+    }
+
+    #[test]
+    fn a_scan_fails_if_any_of_its_requests_failed() {
+        const NO_AUTH: i32 = -102;
+        let mut zk = connected_driver(ReadMode::Local);
+        // The scans use the same slot, so the second also shows that a failure does not carry over.
+        for (codes, expected) in [([0, NO_AUTH, 0], Verdict::Failed(NO_AUTH)), ([0, NO_NODE, 0], Verdict::Ok)] {
+            let (mut out, mut completions) = (Vec::new(), Vec::new());
+            zk.encode(&Op { kind: OpKind::Scan, key: 3, stamp: 2 }, 1, &mut out);
+            let replies = codes.map(|code| reply(1 | SCAN_BIT, code, &[])).concat();
+            assert_eq!(zk.decode(&replies, &mut out, &mut completions), Ok(replies.len()));
+            assert_eq!((completions.len(), completions[0].verdict), (1, expected));
+        }
     }
 
     #[test]
