@@ -10,9 +10,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 use io_uring::{IoUring, opcode, squeue, types};
 use quorate_base::{Block, BlockMut};
+
+use crate::cpu_time;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -54,29 +57,29 @@ impl Drop for ScratchFile {
     }
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let path = args.dir.join(format!("append-{}.scratch", std::process::id()));
-    let describe_error = |e: io::Error| format!("{}: {e}; pass --dir of a disk that takes O_DIRECT", path.display());
+    let context = || format!("cannot write {} with O_DIRECT", path.display());
     let _scratch = ScratchFile(path.clone());
     let file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .custom_flags(libc::O_DIRECT)
         .open(&path)
-        .map_err(describe_error)?;
+        .with_context(context)?;
     let size = args.mib << 20;
     let zeros = BlockMut::zeroed(1 << 20).freeze();
     for offset in (0..size).step_by(1 << 20) {
-        file.write_all_at(zeros.padded(), offset).map_err(describe_error)?;
+        file.write_all_at(zeros.padded(), offset).with_context(context)?;
     }
-    file.sync_all().map_err(describe_error)?;
+    file.sync_all().with_context(context)?;
 
     println!("| sync | KiB | in flight | writes/s | MiB/s | p50 us | p99 us | CPU us per write |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|");
     for kib in [4, 64] {
         for mode in [SyncMode::Dsync, SyncMode::DsyncFixed, SyncMode::Linked] {
             for depth in [1, 2, 4, 8] {
-                let row = measure(&file, size, kib << 10, depth, mode, args.secs).map_err(describe_error)?;
+                let row = measure(&file, size, kib << 10, depth, mode, args.secs).with_context(context)?;
                 let rate = row.latency_us.len() as f64 / row.secs;
                 println!(
                     "| {} | {kib} | {depth} | {rate:.0} | {:.0} | {} | {} | {:.1} |",
@@ -114,7 +117,7 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
         secs: 0.0,
         cpu_us: 0.0,
     };
-    let (start, cpu_before, mut offset) = (Instant::now(), cpu_us(), 0);
+    let (start, cpu_before, mut offset) = (Instant::now(), cpu_time::process(), 0);
     let end = start + Duration::from_secs_f64(secs);
     let mut start_times = vec![start; depth as usize];
     let mut free_slots: Vec<u64> = (0..u64::from(depth)).collect();
@@ -147,7 +150,7 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
         }
     }
     row.secs = start.elapsed().as_secs_f64();
-    row.cpu_us = cpu_us() - cpu_before;
+    row.cpu_us = (cpu_time::process() - cpu_before).as_secs_f64() * 1e6;
     Ok(row)
 }
 
@@ -176,17 +179,6 @@ fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block:
     let pair = [write, sync];
     let entries = if mode == SyncMode::Linked { &pair[..] } else { &pair[..1] };
     // SAFETY: block and file live until the completion is reaped, which `measure` waits for.
-    unsafe { ring.submission().push_multiple(entries) }.expect("the queue holds every row's depth");
-}
-
-/// The user and system CPU time of this process so far, including its io_uring kernel workers.
-pub fn cpu_us() -> f64 {
-    // SAFETY: `rusage` contains only integers, so all zeros is a valid value. `getrusage` fills it.
-    let usage = unsafe {
-        let mut usage = std::mem::zeroed::<libc::rusage>();
-        assert_eq!(libc::getrusage(libc::RUSAGE_SELF, &mut usage), 0);
-        usage
-    };
-    let to_micros = |t: libc::timeval| t.tv_sec as f64 * 1e6 + t.tv_usec as f64;
-    to_micros(usage.ru_utime) + to_micros(usage.ru_stime)
+    unsafe { ring.submission().push_multiple(entries) }
+        .expect("the submission queue is larger than the greatest depth");
 }

@@ -1,6 +1,7 @@
 //! `bench apply`: measures the cost of a put and the duration of a turn in the state machine alone, without log or sockets. The
 //! workload covers inserts, overwrites, compactions and concurrent snapshots.
 
+use anyhow::{Context, Result};
 use quorate_base::{Index, Nanos, Origin, Rng};
 use quorate_pipeline::apply::{COMMANDS_PER_COPY, COMMANDS_PER_TURN};
 use quorate_pipeline::snapshots::RECORDS_PER_STEP;
@@ -11,6 +12,8 @@ use quorate_runtime as runtime;
 use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
 use quorate_state::table::PREFETCH_KEYS_MAX;
 use quorate_state::{Command, Envelope, RealmId};
+
+use crate::cpu_time;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -28,7 +31,7 @@ pub struct Args {
     seed: u64,
     /// Prefetch the keys of upcoming commands, as the server does.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
-    foresee: bool,
+    prefetch: bool,
     /// Insert every key once before the random puts begin.
     #[arg(long)]
     fill: bool,
@@ -37,10 +40,10 @@ pub struct Args {
     snapshots: bool,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     // Use the same memory settings as the server.
     runtime::use_huge_pages();
-    runtime::start_prefault_thread().map_err(|error| error.to_string())?;
+    runtime::start_prefault_thread()?;
     let mut harness = ApplyHarness::new(&args);
     if args.fill {
         harness.put_all(0..args.keys)?;
@@ -48,7 +51,7 @@ pub fn run(args: Args) -> Result<(), String> {
     }
     let mut rng = Rng::new(args.seed);
     harness.put_all((0..args.puts).map(|_| rng.below(args.keys)))?;
-    harness.report("any keys");
+    harness.report("random keys");
     Ok(())
 }
 
@@ -80,7 +83,7 @@ impl ApplyHarness<'_> {
         }
     }
 
-    fn put_all(&mut self, keys: impl Iterator<Item = u64>) -> Result<(), String> {
+    fn put_all(&mut self, keys: impl Iterator<Item = u64>) -> Result<()> {
         let mut body = Vec::new();
         let mut keys = keys.peekable();
         while keys.peek().is_some() {
@@ -93,9 +96,9 @@ impl ApplyHarness<'_> {
             let mut rest = &body[..];
             while !rest.is_empty() {
                 runtime::check_heap_growth();
-                let start = thread_cpu_secs();
+                let start = cpu_time::thread();
                 rest = self.turn(rest)?;
-                self.turn_cpu_secs.push(thread_cpu_secs() - start);
+                self.turn_cpu_secs.push((cpu_time::thread() - start).as_secs_f64());
             }
         }
         Ok(())
@@ -118,7 +121,7 @@ impl ApplyHarness<'_> {
     }
 
     /// Applies as many commands as the server does in one turn. Returns the unapplied rest of `body`.
-    fn turn<'b>(&mut self, body: &'b [u8]) -> Result<&'b [u8], String> {
+    fn turn<'b>(&mut self, body: &'b [u8]) -> Result<&'b [u8]> {
         self.index += 1;
         let ctx =
             ApplyContext { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..ApplyContext::default() };
@@ -126,17 +129,15 @@ impl ApplyHarness<'_> {
         let copied_before = self.machine.copied_pages();
         let mut copied = 0;
         while !rest.is_empty() && applied + copied * COMMANDS_PER_COPY < COMMANDS_PER_TURN {
-            if self.args.foresee && rest.len() <= unprefetched_len {
+            if self.args.prefetch && rest.len() <= unprefetched_len {
                 unprefetched_len = rest.len() - self.machine.prefetch(rest);
             }
             // Counts page copies as often as the server does, and only while a snapshot is being written.
             if self.snapshot.is_some() && applied.is_multiple_of(PREFETCH_KEYS_MAX) {
                 copied = (self.machine.copied_pages() - copied_before) as usize;
             }
-            let command = Command::decode(&mut rest).ok_or("no command")?;
-            while self.machine.apply(&ctx, &command, true, &mut self.effects).map_err(|error| error.to_string())?
-                == ApplyResult::Pending
-            {}
+            let command = Command::decode(&mut rest).context("cannot decode a command")?;
+            while self.machine.apply(&ctx, &command, true, &mut self.effects)? == ApplyResult::Pending {}
             applied += 1;
         }
         self.machine.end_batch();
@@ -156,7 +157,7 @@ impl ApplyHarness<'_> {
         let quantile_us = |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
         let (records, bytes) = self.machine.size();
         println!(
-            "{label}: {mean:.0} ns per put; turns of {:.0} us in the middle, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
+            "{label}: {mean:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
              {records} records of {bytes} bytes in all",
             quantile_us(0.5),
             quantile_us(0.99),
@@ -166,12 +167,4 @@ impl ApplyHarness<'_> {
         self.turn_cpu_secs.clear();
         self.puts = 0;
     }
-}
-
-/// The CPU time of this thread. Unlike wall time, it excludes other work on the machine.
-fn thread_cpu_secs() -> f64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a timespec that outlives the call.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
-    time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
 use quorate_journal::{ExpectedOwner, Params, format, open};
@@ -18,6 +19,8 @@ use quorate_realms::register;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
 use quorate_state::{Envelope, RealmId};
+
+use crate::cpu_time;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -117,10 +120,9 @@ impl StageGroup for BenchNode {
     }
 }
 
-pub fn run(args: Args) -> Result<(), String> {
-    let to_text = |e: &dyn std::fmt::Display| e.to_string();
+pub fn run(args: Args) -> Result<()> {
     let listeners: Vec<TcpListener> =
-        (0..args.nodes).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>().map_err(|e| to_text(&e))?;
+        (0..args.nodes).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     let addresses: Vec<SocketAddr> = listeners.iter().map(|l| l.local_addr().expect("bound")).collect();
     let members = addresses.iter().enumerate();
     let config = Membership::new(
@@ -160,8 +162,8 @@ pub fn run(args: Args) -> Result<(), String> {
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
             let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), journal, &mut files, &tuning, 1).expect("wire");
-            let waker = LoopWaker::new().expect("doorbell");
+                CoreStages::new(runtime::now(), journal, &mut files, &tuning, 1).expect("the stages start");
+            let waker = LoopWaker::new().expect("an eventfd");
             let setup =
                 LoopSetup { listeners: vec![(Listener::PEERS, listener)], dir: Some(dir), ..LoopSetup::new(waker) };
             let mut payload = register::encode_write(7, 7);
@@ -170,8 +172,7 @@ pub fn run(args: Args) -> Result<(), String> {
             let bench =
                 BenchNode { core, channels, origin, sent: 0, completed, stop, outstanding, payload, finished: false };
             let bench = runtime::run(Runtime::IoUring, setup, bench).expect("loop");
-            let status = bench.core.order.status(runtime::now());
-            (status, thread_cpu_secs())
+            bench.core.order.status(runtime::now())
         }));
     }
     let total = || counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
@@ -180,34 +181,20 @@ pub fn run(args: Args) -> Result<(), String> {
         std::thread::sleep(Duration::from_millis(10));
     }
     std::thread::sleep(Duration::from_secs(1));
-    let (ops_before, cpu, index) = (total(), process_cpu_secs(), Instant::now());
+    let (ops_before, cpu_before, start) = (total(), cpu_time::process(), Instant::now());
     std::thread::sleep(Duration::from_secs(args.secs));
-    let (ops, cpu, secs) = (total() - ops_before, process_cpu_secs() - cpu, index.elapsed().as_secs_f64());
+    let (ops, cpu, secs) =
+        (total() - ops_before, (cpu_time::process() - cpu_before).as_secs_f64(), start.elapsed().as_secs_f64());
     stop.store(1, Ordering::Relaxed);
     let mut batches = 0;
     for thread in threads {
-        let (status, _) = thread.join().expect("node thread");
+        let status = thread.join().expect("node thread");
         batches = batches.max(status.commit.0);
         if let Some(error) = status.halt_reason {
-            return Err(error);
+            bail!("a node halted: {error}");
         }
     }
     println!("{:.0} commands/s, {:.2} us CPU each over all nodes", ops as f64 / secs, cpu * 1e6 / ops as f64);
     println!("{batches} batches in all, {:.0} commands each", total() as f64 / batches as f64);
-    std::fs::remove_dir_all(&args.data).map_err(|e| to_text(&e))
-}
-
-fn thread_cpu_secs() -> f64 {
-    clock_secs(libc::CLOCK_THREAD_CPUTIME_ID)
-}
-
-fn process_cpu_secs() -> f64 {
-    clock_secs(libc::CLOCK_PROCESS_CPUTIME_ID)
-}
-
-fn clock_secs(id: libc::clockid_t) -> f64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a timespec that outlives the call.
-    unsafe { libc::clock_gettime(id, &mut time) };
-    time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
+    std::fs::remove_dir_all(&args.data).with_context(|| format!("cannot remove {}", args.data.display()))
 }

@@ -8,6 +8,7 @@ mod server;
 
 use std::net::{SocketAddr, TcpListener};
 
+use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 use quorate_doors::native;
@@ -39,23 +40,22 @@ pub struct Args {
     secs: f64,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
-    let describe_error = |e: std::io::Error| format!("{e}; the loop needs io_uring and a free port");
+pub fn run(args: Args) -> Result<()> {
     if let Some(address) = args.to {
-        let stats = run_client(&args, address).map_err(describe_error)?;
+        let stats = run_client(&args, address)?;
         print_report(&args, &stats, None);
         return Ok(());
     }
     let listener = TcpListener::bind(args.listen.unwrap_or("127.0.0.1:0".parse().expect("an address")));
-    let listener = listener.map_err(|e| format!("cannot listen: {e}; pass another --listen"))?;
-    let address = listener.local_addr().map_err(describe_error)?;
-    let waker = LoopWaker::new().map_err(describe_error)?;
+    let listener = listener.context("cannot bind --listen")?;
+    let address = listener.local_addr()?;
+    let waker = LoopWaker::new()?;
     let mut setup = LoopSetup::new(waker.clone());
     setup.listeners.push((native::LISTENER, listener));
     let counters = setup.counters.clone();
     if args.listen.is_some() {
         println!("echo listens at {address}");
-        runtime::run(args.runtime, setup, server::EchoServer::default()).map_err(describe_error)?;
+        runtime::run(args.runtime, setup, server::EchoServer::default())?;
         return Ok(());
     }
     let runtime = args.runtime;
@@ -63,9 +63,9 @@ pub fn run(args: Args) -> Result<(), String> {
         let echo = runtime::run(runtime, setup, server::EchoServer::default())?;
         Ok::<_, std::io::Error>((echo.frames, thread_cpu()))
     });
-    let stats = run_client(&args, address).map_err(describe_error)?;
+    let stats = run_client(&args, address)?;
     waker.stop();
-    let (frames, cpu) = server.join().expect("the server does not panic").map_err(describe_error)?;
+    let (frames, cpu) = server.join().expect("the server does not panic")?;
     print_report(&args, &stats, Some((frames, cpu)));
     for counter in counters.all().filter(|counter| counter.value > 0) {
         print!("{} {}  ", counter.name, counter.value);
@@ -115,10 +115,7 @@ fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Nanos)>) 
 }
 
 fn thread_cpu() -> Nanos {
-    let mut t = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `t` is a valid `timespec` that outlives the call.
-    assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut t) }, 0);
-    Nanos(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
+    Nanos(crate::cpu_time::thread().as_nanos() as u64)
 }
 
 /// Per-connection state, indexed by connection slot. Both the client and the server use it.

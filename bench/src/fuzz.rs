@@ -8,6 +8,7 @@ mod etcd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use quorate_base::{
     Block, BootCount, Build, Chain, ClusterId, Epoch, Index, Membership, Nanos, NodeId, PAGE, Rng, checksum,
 };
@@ -35,7 +36,7 @@ struct Target {
 /// The fuzzers in `tests/fuzz` cover the doors and the peer port. The importers of ZooKeeper and etcd have their own tests.
 const TARGETS: &[Target] = &[
     Target { name: "batch", round: fuzz_batch },
-    Target { name: "batch-head", round: fuzz_batch_header },
+    Target { name: "batch-header", round: fuzz_batch_header },
     Target { name: "frame", round: fuzz_frame },
     Target { name: "superblock", round: fuzz_superblock },
     Target { name: "snapshot-trailer", round: fuzz_trailer },
@@ -48,7 +49,7 @@ const TARGETS: &[Target] = &[
     Target { name: "consul-snapshot", round: consul::fuzz_snapshot },
 ];
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let names = || TARGETS.iter().map(|target| target.name).collect::<Vec<_>>().join(", ");
     if args.name == "list" {
         println!("{}", names());
@@ -56,7 +57,7 @@ pub fn run(args: Args) -> Result<(), String> {
     }
     let mut targets = TARGETS.iter().filter(|target| args.name == "all" || target.name == args.name).peekable();
     if targets.peek().is_none() {
-        return Err(format!("no decoder `{}`; there are: all, {}", args.name, names()));
+        bail!("there is no decoder `{}`; choose one of: all, {}", args.name, names());
     }
     print_seed_on_panic();
     for target in targets {
@@ -71,7 +72,7 @@ pub fn run(args: Args) -> Result<(), String> {
         }
         println!("{:18} {rounds:>10} rounds, {accepted} accepted, seed {}", target.name, args.seed);
         if accepted == 0 || accepted == rounds {
-            return Err(format!("{}: it accepts all or nothing, so this tests nothing", target.name));
+            bail!("{}: the decoder accepted all inputs or none, so the target is ineffective", target.name);
         }
     }
     Ok(())
@@ -90,7 +91,7 @@ fn print_seed_on_panic() {
     std::panic::set_hook(Box::new(move |info| {
         previous_hook(info);
         let seed = ROUND_SEED.load(Ordering::Relaxed);
-        eprintln!("round seed {seed}: the same with --seed {seed} --secs 0");
+        eprintln!("round seed {seed}: to reproduce, pass --seed {seed} --secs 0");
     }));
 }
 

@@ -11,11 +11,12 @@ mod node;
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use quorate_base::ports::{BlockingDisk, Listener};
 use quorate_doors::native;
 use quorate_runtime::config::Runtime;
@@ -49,7 +50,7 @@ impl Args {
     }
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     match args.node {
         Some(node) => serve(&args, node),
         None => run_cluster(&args),
@@ -57,7 +58,7 @@ pub fn run(args: Args) -> Result<(), String> {
 }
 
 /// Starts the nodes, writes their addresses to a file, and stops them on a signal.
-fn run_cluster(args: &Args) -> Result<(), String> {
+fn run_cluster(args: &Args) -> Result<()> {
     block_stop_signals();
     let cluster = args.data.join("cluster.json");
     let _ = std::fs::remove_file(&cluster);
@@ -65,8 +66,9 @@ fn run_cluster(args: &Args) -> Result<(), String> {
     let mut entries = Vec::new();
     for node in 1..=NODES {
         let _ = std::fs::remove_dir_all(args.dir(node));
-        std::fs::create_dir_all(args.dir(node)).map_err(|e| path_error(&args.dir(node), e))?;
-        let child = spawn_node(args, node).map_err(|e| format!("node {node} does not start: {e}"))?;
+        std::fs::create_dir_all(args.dir(node))
+            .with_context(|| format!("cannot create {}", args.dir(node).display()))?;
+        let child = spawn_node(args, node).with_context(|| format!("cannot start node {node}"))?;
         let native = args.address(NATIVE_PORT, node);
         entries.push(format!(r#"{{"id":{node},"pid":{},"native":"{native}"}}"#, child.id()));
         nodes.push(child);
@@ -77,7 +79,7 @@ fn run_cluster(args: &Args) -> Result<(), String> {
         let has_exited = nodes.iter_mut().any(|node| node.try_wait().is_ok_and(|status| status.is_some()));
         if has_exited || started_at.elapsed() > Duration::from_secs(30) {
             kill_nodes(&mut nodes);
-            return Err("a node did not get ready; is a port taken? pass another --port-offset".into());
+            bail!("a node did not become ready; if a port is in use, pass another --port-offset");
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -85,7 +87,7 @@ fn run_cluster(args: &Args) -> Result<(), String> {
     let text = format!("{{\"nodes\":[{}]}}\n", entries.join(","));
     std::fs::write(&temp_path, text)
         .and_then(|()| std::fs::rename(&temp_path, &cluster))
-        .map_err(|e| path_error(&temp_path, e))?;
+        .with_context(|| format!("cannot write {}", cluster.display()))?;
     println!("ready; {} lists the nodes; Ctrl-C stops them", cluster.display());
     wait_for_stop_signal();
     let _ = std::fs::remove_file(&cluster);
@@ -114,25 +116,20 @@ fn kill_nodes(nodes: &mut [Child]) {
     }
 }
 
-fn serve(args: &Args, node: u8) -> Result<(), String> {
-    let to_text = |e: &dyn std::fmt::Display| e.to_string();
-    let bind = |address: SocketAddr| TcpListener::bind(address).map_err(|e| format!("port {address}: {e}"));
-    let dir = Arc::new(DataDir::open(&args.dir(node)).map_err(|e| to_text(&e))?);
-    FileDisk::new(dir.clone()).create(log::FILE, log::FILE_BYTES).map_err(|e| to_text(&e))?;
+fn serve(args: &Args, node: u8) -> Result<()> {
+    let bind = |address: SocketAddr| TcpListener::bind(address).with_context(|| format!("cannot bind {address}"));
+    let dir = Arc::new(DataDir::open(&args.dir(node))?);
+    FileDisk::new(dir.clone()).create(log::FILE, log::FILE_BYTES)?;
     let mut listeners = vec![(native::LISTENER, bind(args.address(NATIVE_PORT, node))?)];
     if node == LEADER {
         listeners.push((Listener::PEERS, bind(args.address(PEER_PORT, node))?));
     }
-    let waker = LoopWaker::new().map_err(|e| to_text(&e))?;
+    let waker = LoopWaker::new()?;
     let setup = LoopSetup { listeners, dir: Some(dir), ..LoopSetup::new(waker) };
     let ready_file = args.dir(node).join("ready");
     let stage_group = node::Node::new(node, args.address(PEER_PORT, LEADER), ready_file);
-    runtime::run(Runtime::IoUring, setup, stage_group).map_err(|e| to_text(&e))?;
+    runtime::run(Runtime::IoUring, setup, stage_group)?;
     Ok(())
-}
-
-fn path_error(path: &Path, error: impl std::fmt::Display) -> String {
-    format!("{}: {error}; check --data", path.display())
 }
 
 fn stop_signals() -> libc::sigset_t {

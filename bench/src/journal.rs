@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use quorate_base::ports::{BlockingDisk, Disk, DiskEvent, DiskFault, File};
 use quorate_base::{
     Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE, checksum,
@@ -40,7 +41,7 @@ fn measure_rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
 
 /// Compares the throughput of sealing batches with plain CRC32C. The two measurements alternate, so that changes in machine speed
 /// affect both.
-pub fn seal(args: SealArgs) -> Result<(), String> {
+pub fn seal(args: SealArgs) -> Result<()> {
     let record = vec![7u8; args.record.next_multiple_of(16)];
     let count = args.batch / record.len();
     let bytes = count * record.len();
@@ -131,7 +132,7 @@ impl Disk for MemoryDisk {
         self.events.push(DiskEvent::Created { token, result: Ok(()) });
     }
     fn truncate(&mut self, _: u64, _: File, _: u64) {
-        unreachable!("only snapshots end")
+        unreachable!("the log is never truncated")
     }
     fn punch_holes(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
         unreachable!("only page files release space")
@@ -143,10 +144,9 @@ impl Disk for MemoryDisk {
 }
 
 /// Writes an in-memory log through the store stage, then measures its recovery time.
-pub fn recover(args: RecoverArgs) -> Result<(), String> {
+pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
     let mut disk = MemoryDisk::default();
-    let to_text = |error: journal::OpenError| error.to_string();
     journal::format(
         &mut disk,
         CLUSTER,
@@ -154,9 +154,8 @@ pub fn recover(args: RecoverArgs) -> Result<(), String> {
         Membership::with_voters(3),
         BootCount(0),
         &params,
-    )
-    .map_err(to_text)?;
-    let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0).map_err(to_text)?;
+    )?;
+    let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
     let (mut to_store, rx) = channel(64);
     let (tx, mut from_store) = channel(64);
     let mut store = Store::new(opened.log, Vec::new(), rx, tx);
@@ -178,7 +177,7 @@ pub fn recover(args: RecoverArgs) -> Result<(), String> {
         while let Some(message) = from_store.try_recv() {
             match message {
                 StoreOut::Durable { up_to, .. } => durable = up_to,
-                StoreOut::Failed(error) => return Err(error.to_string()),
+                StoreOut::Failed(error) => bail!("the store failed: {error}"),
                 _ => {}
             }
         }
@@ -188,10 +187,10 @@ pub fn recover(args: RecoverArgs) -> Result<(), String> {
     let mut times = Vec::new();
     for _ in 0..3 {
         let start = Instant::now();
-        let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0).map_err(to_text)?;
+        let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
         times.push(start.elapsed().as_secs_f64());
         if opened.report.present_slots != total as u64 || !opened.report.unknown_slots.is_empty() {
-            return Err(format!("{total} batches were written, recovery found {:?}", opened.report));
+            bail!("{total} batches were written, recovery found {:?}", opened.report);
         }
     }
     times.sort_by(f64::total_cmp);

@@ -3,6 +3,7 @@
 mod append;
 mod apply;
 mod core;
+mod cpu_time;
 mod echo;
 mod fuzz;
 mod hollow;
@@ -12,7 +13,7 @@ mod table;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "bench", about = "Floor programs and instruments of quorate")]
+#[command(name = "bench", about = "Benchmarks of the machine's limits and of single components of quorate")]
 struct Args {
     #[command(subcommand)]
     command: Command,
@@ -53,7 +54,7 @@ fn main() {
         Command::Fuzz(args) => fuzz::run(args),
     };
     if let Err(error) = result {
-        eprintln!("bench: {error}");
+        eprintln!("bench: {error:#}");
         std::process::exit(1);
     }
 }

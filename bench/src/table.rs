@@ -3,6 +3,7 @@
 use std::hint::black_box;
 use std::time::Instant;
 
+use anyhow::{Context, Result};
 use clap::Args as ClapArgs;
 use quorate_base::{Index, Nanos, Rng};
 use quorate_realms::kv::Kv;
@@ -24,7 +25,7 @@ pub struct Args {
     memory: bool,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     if args.memory {
         return bench_memory(&args);
     }
@@ -179,7 +180,7 @@ fn bench_kv(args: &Args) {
 }
 
 /// Fills the realm as the server would, and prints the memory of the process.
-fn bench_memory(args: &Args) -> Result<(), String> {
+fn bench_memory(args: &Args) -> Result<()> {
     let value = vec![7; args.value];
     let rss_before = resident_bytes()?;
     let mut kv = Kv::new();
@@ -192,8 +193,8 @@ fn bench_memory(args: &Args) -> Result<(), String> {
     Ok(())
 }
 
-fn resident_bytes() -> Result<u64, String> {
-    let text = std::fs::read_to_string("/proc/self/statm").map_err(|e| format!("/proc/self/statm: {e}"))?;
+fn resident_bytes() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/self/statm").context("cannot read /proc/self/statm")?;
     let pages = text.split(' ').nth(1).and_then(|field| field.parse::<u64>().ok());
-    pages.map(|pages| pages * 4096).ok_or_else(|| format!("/proc/self/statm has no second field: {text}"))
+    pages.map(|pages| pages * 4096).with_context(|| format!("/proc/self/statm has no second field: {text}"))
 }

@@ -11,11 +11,12 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use args::Command;
 
 use crate::load::progress::Progress;
 use crate::plan::Plan;
-use crate::types::{Exit, Failure};
+use crate::types::{Exit, Failure, OrExit};
 
 pub fn main(command: Command) -> Result<Exit, Failure> {
     match command {
@@ -32,25 +33,24 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         }
         Command::Verify(args) => verify_command(&args),
         Command::Idle(args) => {
-            let metrics =
-                crate::sessions::run(&args).map_err(|error| Failure::new(Exit::Partial, error.to_string()))?;
+            let metrics = crate::sessions::run(&args).or_exit(Exit::Partial)?;
             print!("{metrics}");
             Ok(Exit::Success)
         }
         Command::Abuse(args) => {
-            let (args, _servers) = start_servers(*args, |args| (&mut args.place, &args.programs))?;
+            let (args, _servers) = start_servers(*args, |args| (&mut args.target, &args.programs))?;
             abuse::run_command(&args)
         }
         Command::Null(args) => null_command(&args),
-        Command::Part => {
-            crate::load::subprocess::run_child().map_err(|error| Failure::new(Exit::Usage, error))?;
+        Command::Worker => {
+            crate::load::subprocess::run_child().or_exit(Exit::Usage)?;
             Ok(Exit::Success)
         }
     }
 }
 
 fn run_command(args: args::RunArgs) -> Result<Exit, Failure> {
-    let (args, _servers) = start_servers(args, |args| (&mut args.place, &args.programs))?;
+    let (args, _servers) = start_servers(args, |args| (&mut args.target, &args.programs))?;
     run_workload(&args)
 }
 
@@ -63,23 +63,22 @@ fn start_servers<A>(
     let (Some(system), None, true) = (target.system, &target.cluster, target.servers.is_empty()) else {
         return Ok((args, None));
     };
-    let cluster = crate::cluster::systems::RunningCluster::start(system, programs)
-        .map_err(|error| Failure::new(Exit::CannotConnect, error))?;
+    let cluster = crate::cluster::systems::RunningCluster::start(system, programs).or_exit(Exit::CannotConnect)?;
     target.cluster = Some(cluster.cluster_file());
     Ok((args, Some(cluster)))
 }
 
 fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
-    let plan = Plan::with_fault(&args.place, &args.load, &args.fault, args.check)
+    let plan = Plan::with_fault(&args.target, &args.load, &args.fault, args.check)
         .and_then(crate::load::run::choose_servers)
-        .map_err(|error| Failure::new(Exit::Usage, error))?;
+        .or_exit(Exit::Usage)?;
     if let Some(dir) = &args.results {
-        crate::results::prepare_dir(dir).map_err(|error| Failure::new(Exit::Usage, error))?;
+        crate::results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }
     if let Some(objective) = &args.ladder {
         return ladder_command(args, &plan, objective);
     }
-    let ceiling = crate::load::ceiling::measure(&plan, args.ceiling).map_err(Failure::from)?;
+    let ceiling = crate::load::ceiling::measure(&plan, args.ceiling)?;
     if let Some(job) = plan.job {
         return job_command(args, &plan, job, ceiling);
     }
@@ -90,16 +89,16 @@ fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
     });
     let measurement = crate::load::run::run(&plan, history.as_ref(), &mut progress);
     progress.clear();
-    let mut measurement = crate::load::run::Measurement { ceiling, ..measurement.map_err(Failure::from)? };
+    let mut measurement = crate::load::run::Measurement { ceiling, ..measurement? };
     let report = history.as_ref().and_then(|path| {
         let result = check_history(path, &measurement.history, args.history.is_some());
         // If the history cannot be loaded, report the measurements anyway, with a note.
-        result.map_err(|error| measurement.notes.push(format!("the history was not checked: {error}"))).ok()
+        result.map_err(|error| measurement.notes.push(format!("the history was not checked: {error:#}"))).ok()
     });
     if let Some(dir) = &args.results {
         let json = crate::results::output::run_json(&plan, &measurement, report.as_ref());
         if let Err(error) = crate::results::write(dir, &plan, &measurement, &json) {
-            let error = format!("{}: {error}; the printed figures were not saved completely", dir.display());
+            let error = format!("{}: {error}; the results were not saved completely", dir.display());
             eprintln!("loadgen: {error}");
             measurement.notes.push(error);
         }
@@ -122,16 +121,16 @@ fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
 
 fn ladder_command(args: &args::RunArgs, plan: &Plan, objective: &ladder::Objective) -> Result<Exit, Failure> {
     if plan.job.is_some() {
-        return Err(Failure::new(Exit::Usage, "--ladder is for loads of reads and writes"));
+        return Err(anyhow!("--ladder supports only read/write workloads")).or_exit(Exit::Usage);
     }
     let mut progress = Progress::new();
     let result = ladder::find_max_rate(plan, objective, args.results.as_deref(), &mut progress);
     progress.clear();
-    let mut result = result.map_err(Failure::from)?;
+    let mut result = result?;
     if let Some(dir) = &args.results
         && let Err(error) = crate::results::write_ladder(dir, &result.json)
     {
-        eprintln!("loadgen: {}: {error}; the printed figures were not saved completely", dir.display());
+        eprintln!("loadgen: {}: {error}; the results were not saved completely", dir.display());
         result.is_partial = true;
     }
     if args.json {
@@ -153,9 +152,9 @@ fn job_command(
     ceiling: Option<crate::load::ceiling::Ceiling>,
 ) -> Result<Exit, Failure> {
     if args.check || args.fault.fault_at.is_some() {
-        return Err(Failure::new(Exit::Usage, "this workload takes neither --check nor --fault-at"));
+        return Err(anyhow!("this workload supports neither --check nor --fault-at")).or_exit(Exit::Usage);
     }
-    let mut result = crate::jobs::run(plan, job).map_err(Failure::from)?;
+    let mut result = crate::jobs::run(plan, job)?;
     if let Some(ceiling) = ceiling {
         let client_bound = result.metrics.get("ops_per_s").and_then(serde_json::Value::as_f64);
         let client_bound =
@@ -167,7 +166,7 @@ fn job_command(
     if let Some(dir) = &args.results
         && let Err(error) = crate::results::write_job(dir, &json, &result.latency)
     {
-        let error = format!("{}: {error}; the printed figures were not saved completely", dir.display());
+        let error = format!("{}: {error}; the results were not saved completely", dir.display());
         eprintln!("loadgen: {error}");
         result.problems.push(error);
     }
@@ -180,16 +179,16 @@ fn job_command(
 }
 
 /// Concatenates the per-thread history files and verifies the result.
-fn check_history(path: &Path, parts: &[PathBuf], keep_file: bool) -> Result<crate::check::verify::Report, String> {
-    let path_error = |error: std::io::Error| format!("{}: {error}", path.display());
-    let mut merged = File::create(path).map_err(path_error)?;
+fn check_history(path: &Path, parts: &[PathBuf], keep_file: bool) -> Result<crate::check::verify::Report> {
+    let context = || format!("cannot write the history {}", path.display());
+    let mut merged = File::create(path).with_context(context)?;
     for part in parts {
-        std::io::copy(&mut File::open(part).map_err(path_error)?, &mut merged).map_err(path_error)?;
-        std::fs::remove_file(part).map_err(path_error)?;
+        std::io::copy(&mut File::open(part).with_context(context)?, &mut merged).with_context(context)?;
+        std::fs::remove_file(part).with_context(context)?;
     }
     let entries = crate::check::verify::load(path)?;
     if !keep_file {
-        std::fs::remove_file(path).map_err(path_error)?;
+        std::fs::remove_file(path).with_context(context)?;
     }
     Ok(crate::check::verify::verify(entries))
 }
@@ -205,7 +204,7 @@ fn compare_command(args: &args::CompareArgs) -> Result<Exit, Failure> {
 }
 
 fn verify_command(args: &args::VerifyArgs) -> Result<Exit, Failure> {
-    let entries = crate::check::verify::load(&args.file).map_err(|error| Failure::new(Exit::Usage, error))?;
+    let entries = crate::check::verify::load(&args.file).or_exit(Exit::Usage)?;
     let report = crate::check::verify::verify(entries);
     if args.json {
         println!("{}", serde_json::json!(report));
@@ -216,25 +215,21 @@ fn verify_command(args: &args::VerifyArgs) -> Result<Exit, Failure> {
 }
 
 fn null_command(args: &args::NullArgs) -> Result<Exit, Failure> {
-    let usage_error = |error: String| Failure::new(Exit::Usage, error);
-    let address = crate::plan::resolve(&args.listen).map_err(usage_error)?;
+    let address = crate::plan::resolve(&args.listen).or_exit(Exit::Usage)?;
+    let bind_context = || format!("cannot bind --listen {address}");
     if args.protocol == crate::types::Protocol::Dns {
-        let socket = UdpSocket::bind(address).map_err(|error| usage_error(format!("{address}: {error}")))?;
-        println!("listening on {}", socket.local_addr().map_err(|error| usage_error(error.to_string()))?);
-        return crate::null::dns::serve(&socket)
-            .map(|()| Exit::Success)
-            .map_err(|error| Failure::new(Exit::Partial, error.to_string()));
+        let socket = UdpSocket::bind(address).with_context(bind_context).or_exit(Exit::Usage)?;
+        println!("listening on {}", socket.local_addr().or_exit(Exit::Usage)?);
+        return crate::null::dns::serve(&socket).map(|()| Exit::Success).or_exit(Exit::Partial);
     }
-    let listener = TcpListener::bind(address)
-        .map_err(|error| usage_error(format!("{address}: {error}; pass another --listen")))?;
-    let address = listener.local_addr().map_err(|error| usage_error(error.to_string()))?;
+    let listener = TcpListener::bind(address).with_context(bind_context).or_exit(Exit::Usage)?;
+    let address = listener.local_addr().or_exit(Exit::Usage)?;
     println!("listening on {address}");
     let _ = std::io::stdout().flush();
     let stall = args.stall_at.zip(args.stall_ms).map(|(start_secs, duration_ms)| crate::null::Stall {
         start_after: Duration::from_secs_f64(start_secs),
         duration: Duration::from_millis(duration_ms),
     });
-    crate::null::serve(args.protocol, listener, args.value_size, stall)
-        .map_err(|error| Failure::new(Exit::Partial, error.to_string()))?;
+    crate::null::serve(args.protocol, listener, args.value_size, stall).or_exit(Exit::Partial)?;
     Ok(Exit::Success)
 }

@@ -6,7 +6,7 @@ fn main() -> ExitCode {
     match loadgen::main(loadgen::Cli::parse().command) {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(failure) => {
-            eprintln!("loadgen: {}", failure.reason);
+            eprintln!("loadgen: {:#}", failure.error);
             ExitCode::from(failure.exit as u8)
         }
     }

@@ -12,6 +12,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -37,21 +38,20 @@ pub struct Phase {
 }
 
 impl FromStr for Phase {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Phase, String> {
-        let syntax_error = || format!("{text:?} is not SECONDS@RATE, such as 10@5000");
-        let (secs, rate) = text.split_once('@').ok_or_else(syntax_error)?;
-        let phase =
-            Phase { secs: secs.parse().map_err(|_| syntax_error())?, rate: rate.parse().map_err(|_| syntax_error())? };
-        if phase.secs > 0 && phase.rate > 0.0 && phase.rate.is_finite() { Ok(phase) } else { Err(syntax_error()) }
+    fn from_str(text: &str) -> Result<Phase> {
+        let parse = |(secs, rate): (&str, &str)| Some(Phase { secs: secs.parse().ok()?, rate: rate.parse().ok()? });
+        let is_valid = |phase: &Phase| phase.secs > 0 && phase.rate > 0.0 && phase.rate.is_finite();
+        let phase = text.split_once('@').and_then(parse).filter(is_valid);
+        phase.with_context(|| format!("{text:?} is not SECONDS@RATE, such as 10@5000"))
     }
 }
 
 /// A fault to inject into the servers during the measurement window.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Fault {
-    pub harm: Option<FaultKind>,
+    pub kind: Option<FaultKind>,
     /// The time of the injection, in seconds since the start of the window.
     pub at: f64,
     pub pause_secs: f64,
@@ -82,7 +82,7 @@ pub struct Plan {
     pub nodes: Vec<Node>,
     pub fault: Option<Fault>,
     /// The workload's default fault. A fault on the command line overrides it.
-    pub harm: Option<FaultKind>,
+    pub default_fault: Option<FaultKind>,
     #[serde(skip)]
     pub restart: Option<String>,
     #[serde(skip)]
@@ -136,59 +136,59 @@ impl Plan {
         load: &args::LoadArgs,
         fault: &args::FaultArgs,
         check: bool,
-    ) -> Result<Plan, String> {
+    ) -> Result<Plan> {
         if check && load.value_size < STAMP_LEN {
-            return Err(format!("--check needs --value-size {STAMP_LEN} or more: values carry their number"));
+            bail!("--check needs --value-size {STAMP_LEN} or more: each value carries a unique number");
         }
         if check && load.batch != 1 {
-            return Err("--check and --batch exclude each other: a history has one key a line".into());
+            bail!("--check and --batch cannot be combined: the history records one key per operation");
         }
         if check && load.no_preload {
-            return Err("--check needs the preload: every value must have been written within the history".into());
+            bail!("--check needs the preload: every value must have been written within the history");
         }
         let mut plan = Plan::from_args(target_args, load)?;
         if check && plan.writes != WriteKind::Update {
-            return Err("--check supports only plain writes, which this workload does not use".into());
+            bail!("--check supports only plain writes, which this workload does not use");
         }
         if let Some(at_secs) = fault.fault_at {
             if fault.fault.is_none() && fault.fault_cmd.is_none() {
-                return Err("--fault-at needs --fault or --fault-cmd".into());
+                bail!("--fault-at needs --fault or --fault-cmd");
             }
             if at_secs < 0.0 || at_secs >= plan.secs as f64 {
-                return Err(format!("--fault-at {at_secs} lies outside of the window of {} s", plan.secs));
+                bail!("--fault-at {at_secs} lies outside of the window of {} s", plan.secs);
             }
             if fault.fault.is_some() && plan.nodes.is_empty() {
-                return Err("--fault needs --cluster: it acts on a pid; or pass --fault-cmd".into());
+                bail!("--fault needs the pids from --cluster; otherwise use --fault-cmd");
             }
             let (fault_kind, command, pause_secs) = (fault.fault, fault.fault_cmd.clone(), fault.pause_secs);
-            plan.fault = Some(Fault { harm: fault_kind, at: at_secs, pause_secs, command });
+            plan.fault = Some(Fault { kind: fault_kind, at: at_secs, pause_secs, command });
         }
-        let fault_kind = plan.fault.as_ref().and_then(|fault| fault.harm).or(plan.harm);
+        let fault_kind = plan.fault.as_ref().and_then(|fault| fault.kind).or(plan.default_fault);
         if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < 2 || fault.restart_cmd.is_none()) {
-            return Err("this fault needs --cluster with several nodes, and --restart-cmd".into());
+            bail!("this fault needs --cluster with several nodes, and --restart-cmd");
         }
-        if let (None, Some(fault_kind)) = (&plan.fault, plan.harm) {
+        if let (None, Some(fault_kind)) = (&plan.fault, plan.default_fault) {
             let at_secs = plan.secs as f64 / 10.0;
             plan.fault =
-                Some(Fault { harm: Some(fault_kind), at: at_secs, pause_secs: fault.pause_secs, command: None });
+                Some(Fault { kind: Some(fault_kind), at: at_secs, pause_secs: fault.pause_secs, command: None });
         }
         if plan.workload.as_deref() == Some("compact-load") && fault.fault_cmd.is_none() {
-            return Err("this workload needs --fault-at and a --fault-cmd that compacts".into());
+            bail!("this workload needs --fault-at and a --fault-cmd that compacts");
         }
         if plan.job == Some(Job::Restart) && (plan.nodes.is_empty() || fault.restart_cmd.is_none()) {
-            return Err("this workload needs --cluster and --restart-cmd".into());
+            bail!("this workload needs --cluster and --restart-cmd");
         }
-        if plan.job == Some(Job::Storm) && plan.nodes.iter().filter(|node| node.pid > 0).count() < 2 {
-            return Err("this workload kills a follower: it needs --cluster with several nodes".into());
+        if plan.job == Some(Job::ReconnectStorm) && plan.nodes.iter().filter(|node| node.pid > 0).count() < 2 {
+            bail!("this workload kills a follower: it needs --cluster with several nodes");
         }
         (plan.restart, plan.snapshot) = (fault.restart_cmd.clone(), fault.snapshot_cmd.clone());
         if plan.workload.as_deref() == Some("restart-snap") && plan.snapshot.is_none() {
-            return Err("this workload needs --snapshot-cmd".into());
+            bail!("this workload needs --snapshot-cmd");
         }
         Ok(plan)
     }
 
-    pub fn from_args(target_args: &args::TargetArgs, load_args: &args::LoadArgs) -> Result<Plan, String> {
+    pub fn from_args(target_args: &args::TargetArgs, load_args: &args::LoadArgs) -> Result<Plan> {
         let mut args = load_args.clone();
         let target = target_args.protocol();
         if target == Protocol::Dns {
@@ -254,7 +254,7 @@ impl Plan {
             spread: args.spread.unwrap_or_default(),
             nodes,
             fault: None,
-            harm: fault_kind,
+            default_fault: fault_kind,
             restart: None,
             snapshot: None,
             disk: data_dir.and_then(procfs::device_id),
@@ -292,73 +292,62 @@ impl Plan {
         Ok(plan)
     }
 
-    fn validate(&self, min_digits: usize) -> Result<(), String> {
-        let fail = |message: String| Err(message);
+    fn validate(&self, min_digits: usize) -> Result<()> {
         if self.conns == 0 || self.conns > CONNS_MAX {
-            return fail(format!("--conns {} is not between 1 and {CONNS_MAX}", self.conns));
+            bail!("--conns {} is not between 1 and {CONNS_MAX}", self.conns);
         }
         if self.depth == 0 || self.depth > DEPTH_MAX {
-            return fail(format!("--depth {} is not between 1 and {DEPTH_MAX}", self.depth));
+            bail!("--depth {} is not between 1 and {DEPTH_MAX}", self.depth);
         }
         if self.threads == 0 || self.procs == 0 || self.total_threads() > self.conns {
-            return fail(format!(
-                "--threads {} in --procs {} are not between 1 and --conns {}",
-                self.threads, self.procs, self.conns
-            ));
+            bail!("--threads {} in --procs {} are not between 1 and --conns {}", self.threads, self.procs, self.conns);
         }
         if self.job.is_some() && (self.total_threads() > 1 || self.is_open_loop()) {
-            return fail("this workload is scripted and accepts no --threads, --procs, --rate or --phases".into());
+            bail!("this workload is scripted and accepts no --threads, --procs, --rate or --phases");
         }
         if self.depth > 1 && self.job.is_some_and(|job| !job.can_share_connections(self.target)) {
-            return fail(
-                "--connections is for etcd's watches and leases, and Consul's checks: here each client has its own"
-                    .into(),
-            );
+            bail!("--connections applies only to etcd watches and leases, and to Consul checks");
         }
         if self.target == Protocol::Dns && (self.tls || self.job.is_some() || self.writes != WriteKind::Update) {
-            return fail(
+            bail!(
                 "the DNS target only looks up one service without TLS: it supports neither this workload nor --tls-ca"
-                    .into(),
             );
         }
         if let Some(error) = self.job.and_then(|job| job.unsupported_reason(self.target)) {
-            return fail(error.into());
+            bail!(error);
         }
         if !(0.0..=100.0).contains(&self.reads) {
-            return fail(format!("--reads {} is a percentage: 0 to 100", self.reads));
+            bail!("--reads {} is a percentage: 0 to 100", self.reads);
         }
         if self.rate < 0.0 || !self.rate.is_finite() {
-            return fail(format!("--rate {} is not a number of operations per second", self.rate));
+            bail!("--rate {} is not a number of operations per second", self.rate);
         }
         if (self.poisson || self.tick_us > 0) && !self.is_open_loop() {
-            return fail("--poisson and --tick-us need an open loop: pass --rate".into());
+            bail!("--poisson and --tick-us need an open loop: pass --rate");
         }
         if self.keys == 0 || self.secs == 0 || self.timeout_ms == 0 {
-            return fail("--keys, --secs and --timeout-ms must be at least 1".into());
+            bail!("--keys, --secs and --timeout-ms must be at least 1");
         }
         if self.key_size < self.prefix.len() + min_digits {
-            return fail(format!(
-                "--key-size {} has no room for the prefix {:?} and {min_digits} digits",
-                self.key_size, self.prefix
-            ));
+            bail!("--key-size {} is too small for the prefix {:?} and {min_digits} digits", self.key_size, self.prefix);
         }
         if self.batch != 1 && (self.target != Protocol::Native || self.reads > 0.0 || self.batch == 0) {
-            return fail("--batch is for native writes alone: --target native --reads 0".into());
+            bail!("--batch supports only native writes: pass --target native --reads 0");
         }
-        if self.writes == WriteKind::Guard && !matches!(self.target, Protocol::Etcd | Protocol::Native) {
-            return fail("this workload compares and writes in one request: --target etcd or native".into());
+        if self.writes == WriteKind::CompareAndSwap && !matches!(self.target, Protocol::Etcd | Protocol::Native) {
+            bail!("this workload compares and writes in one request: --target etcd or native");
         }
         if self.watchers > 0 && !matches!(self.target, Protocol::Etcd | Protocol::Native) {
-            return fail("--watchers needs prefix watches: --target etcd or native".into());
+            bail!("--watchers needs prefix watches: --target etcd or native");
         }
         if self.watchers > 0 && !self.prefix.contains('/') {
-            return fail(format!("--watchers watch the folder of the keys: --prefix {:?} has none", self.prefix));
+            bail!("--watchers needs a parent directory to watch, but --prefix {:?} contains no /", self.prefix);
         }
         if self.read_mode == ReadMode::Leased && self.target != Protocol::Consul {
-            return fail("--read-mode leased is only for Consul; use local or linearizable".into());
+            bail!("--read-mode leased is only for Consul; use local or linearizable");
         }
         if self.target == Protocol::Zk && (!self.prefix.starts_with('/') || self.prefix.contains("//")) {
-            return fail(format!("--prefix {:?}: a ZooKeeper path begins with one /", self.prefix));
+            bail!("--prefix {:?}: a ZooKeeper path begins with one /", self.prefix);
         }
         Ok(())
     }
@@ -441,7 +430,7 @@ impl Plan {
             dns_record_type: self.record,
             records_history,
             batch: self.batch,
-            seen_revisions: if self.writes == WriteKind::Guard {
+            seen_revisions: if self.writes == WriteKind::CompareAndSwap {
                 (0..self.keys).map(|_| AtomicU64::new(0)).collect()
             } else {
                 Arc::default()
@@ -455,18 +444,17 @@ fn is_insert_only(writes: WriteKind, reads: f64) -> bool {
     writes == WriteKind::Insert && reads == 0.0
 }
 
-pub fn resolve(name: &str) -> Result<SocketAddr, String> {
-    let mut addresses =
-        name.to_socket_addrs().map_err(|error| format!("{name} is not an address (host:port): {error}"))?;
-    addresses.next().ok_or_else(|| format!("{name} has no address"))
+pub fn resolve(name: &str) -> Result<SocketAddr> {
+    let mut addresses = name.to_socket_addrs().with_context(|| format!("{name} is not an address (host:port)"))?;
+    addresses.next().with_context(|| format!("{name} has no address"))
 }
 
 /// Returns the nodes that listen for this protocol, and the pids of all nodes.
-pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32>), String> {
+pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32>)> {
     let name = file.display();
-    let text = fs::read_to_string(file).map_err(|error| format!("{name}: {error}; is the cluster started?"))?;
-    let json: Value = serde_json::from_str(&text).map_err(|error| format!("{name} is not JSON: {error}"))?;
-    let entries = json["nodes"].as_array().ok_or_else(|| format!("{name} has no list \"nodes\""))?;
+    let text = fs::read_to_string(file).map_err(|error| anyhow!("{name}: {error}; is the cluster started?"))?;
+    let json: Value = serde_json::from_str(&text).with_context(|| format!("{name} is not JSON"))?;
+    let entries = json["nodes"].as_array().with_context(|| format!("{name} has no list \"nodes\""))?;
     let (mut nodes, mut pids) = (Vec::new(), Vec::new());
     for node in entries {
         let pid = node["pid"].as_u64().unwrap_or(0) as u32;
@@ -474,14 +462,14 @@ pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32
             pids.push(pid);
         }
         if let Some(address) = node[target.cluster_file_key()].as_str() {
-            let address_of = |door: &str| node[door].as_str().map(resolve).transpose();
+            let address_of = |key: &str| node[key].as_str().map(resolve).transpose();
             let (admin, agent) = (address_of("admin")?, address_of(Protocol::Consul.cluster_file_key())?);
             let id = node["id"].as_u64().unwrap_or(0);
             nodes.push(Node { id, pid, address: resolve(address)?, admin, agent });
         }
     }
     if nodes.is_empty() {
-        return Err(format!("{name} names no node with the door \"{}\"", target.cluster_file_key()));
+        bail!("{name} has no node with an address for \"{}\"", target.cluster_file_key());
     }
     Ok((nodes, pids))
 }
@@ -493,11 +481,11 @@ pub mod tests {
     use super::*;
     use crate::commands::args::{Cli, Command};
 
-    pub fn plan(flags: &str) -> Result<Plan, String> {
+    pub fn plan(flags: &str) -> Result<Plan> {
         let command_line = format!("loadgen run --target zk --servers 127.0.0.1:2181 {flags}");
-        let cli = Cli::try_parse_from(command_line.split_whitespace()).map_err(|error| error.to_string())?;
+        let cli = Cli::try_parse_from(command_line.split_whitespace())?;
         let Command::Run(run) = cli.command else { panic!("not a run") };
-        Plan::with_fault(&run.place, &run.load, &run.fault, run.check)
+        Plan::with_fault(&run.target, &run.load, &run.fault, run.check)
     }
 
     #[test]
@@ -512,7 +500,7 @@ pub mod tests {
         let insert_only = plan("--workload dbt-write-1 --prefix /a/k").expect("valid");
         assert!(insert_only.is_insert_only() && insert_only.prefix.len() > "/a/k".len() + 9, "{}", insert_only.prefix);
         let latest = plan("--workload ycsb-d --prefix /a/k").expect("valid");
-        assert!(!latest.is_insert_only() && latest.prefix == "/a/k", "its reads are of keys that were there");
+        assert!(!latest.is_insert_only() && latest.prefix == "/a/k", "it reads preloaded keys");
     }
 
     #[test]
@@ -533,19 +521,19 @@ pub mod tests {
             ("--workload k8s-mix", "--target etcd"),
             ("--workload reconnect-storm", "--cluster with several nodes"),
         ] {
-            let error = plan(flags).expect_err(flags);
+            let error = plan(flags).expect_err(flags).to_string();
             assert!(error.contains(expected), "{flags}: {error}");
         }
     }
 
     #[test]
     fn a_cluster_file_gives_addresses_and_pids() {
-        let dir = tempfile::tempdir().expect("scratch");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let file = dir.path().join("cluster.json");
         fs::write(&file, r#"{"nodes":[{"id":1,"pid":11,"zk":"127.0.0.1:2181"},{"id":2,"pid":12}]}"#).expect("write");
         let (nodes, pids) = read_cluster(&file, Protocol::Zk).expect("valid");
         assert_eq!((nodes.len(), nodes[0].pid, pids), (1, 11, vec![11, 12]));
         fs::write(&file, r#"{"nodes":[{"id":1,"pid":11}]}"#).expect("write");
-        assert!(read_cluster(&file, Protocol::Zk).unwrap_err().contains("\"zk\""));
+        assert!(read_cluster(&file, Protocol::Zk).unwrap_err().to_string().contains("\"zk\""));
     }
 }

@@ -11,6 +11,7 @@ use std::io;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::{Result, anyhow, bail};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hdrhistogram::Histogram;
@@ -24,10 +25,10 @@ use crate::plan::Plan;
 use crate::results::redact::PathRedactor;
 
 /// Creates the results directory before the run, and checks that it is writable and holds no result.
-pub fn prepare_dir(dir: &Path) -> Result<(), String> {
+pub fn prepare_dir(dir: &Path) -> Result<()> {
     let name = dir.display();
     if dir.join("result.json").exists() {
-        return Err(format!("{name} holds a result already, and results are never edited; pass another"));
+        bail!("{name} already contains a result; pass another --results");
     }
     let probe = dir.join(".probe");
     let check_writable = || {
@@ -37,7 +38,7 @@ pub fn prepare_dir(dir: &Path) -> Result<(), String> {
     };
     check_writable().map_err(|error| {
         let _ = fs::remove_file(&probe);
-        format!("{name}: {error}; nothing was measured, pass another --results")
+        anyhow!("{name}: {error}; nothing was measured, pass another --results")
     })
 }
 

@@ -5,9 +5,9 @@
 
 mod client;
 
-use std::io;
 use std::net::SocketAddr;
 
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use client::{Client, open_sessions};
 
@@ -35,13 +35,9 @@ pub struct IdleArgs {
 /// The number of sessions whose handshakes run concurrently.
 const CONNECT_BATCH: usize = 256;
 
-pub fn run(args: &IdleArgs) -> io::Result<String> {
-    let io_error = |error: String| io::Error::other(error);
-    let servers: Vec<SocketAddr> =
-        args.addr.iter().map(|address| resolve(address)).collect::<Result<_, _>>().map_err(io_error)?;
-    if args.sessions == 0 {
-        return Err(io_error("no sessions: pass --sessions".into()));
-    }
+pub fn run(args: &IdleArgs) -> Result<String> {
+    let servers: Vec<SocketAddr> = args.addr.iter().map(|address| resolve(address)).collect::<Result<_>>()?;
+    ensure!(args.sessions > 0, "--sessions must be at least 1");
     let mut clients = open_sessions(&servers, args.sessions, args.timeout_ms, CONNECT_BATCH)?;
     measure_idle(args, &mut clients)
 }
@@ -52,7 +48,7 @@ fn cpu_us(pids: &[u32]) -> u64 {
 
 /// Pings all sessions on schedule and reports the CPU usage. A reply is read just before the session's next ping, so each ping
 /// costs one read and one write.
-fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> io::Result<String> {
+fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
     let clock = Clock::start();
     let period = args.timeout_ms as u64 * MILLI / 3;
     let interval = period / clients.len() as u64;
@@ -74,10 +70,10 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> io::Result<String> {
         }
         clock.sleep_until(clock.now() + MILLI);
     }
-    let Some((position, sent_before, server_cpu, client_cpu)) = baseline else {
-        return Err(io::Error::other("too short: raise --secs"));
+    let Some((started_at, sent_before, server_cpu, client_cpu)) = baseline else {
+        bail!("the run is too short; raise --secs");
     };
-    let elapsed_secs = (clock.now() - position) as f64 / 1e9;
+    let elapsed_secs = (clock.now() - started_at) as f64 / 1e9;
     let server_cpu = (cpu_us(&args.server_pid) - server_cpu) as f64 / 1e6;
     let client_cpu = (procfs::process_cpu_us() - client_cpu) as f64 / 1e6;
     let pings = sent - sent_before;

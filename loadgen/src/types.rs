@@ -90,83 +90,90 @@ pub enum ServerSelection {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
     /// Send SIGKILL to the leader
     Kill,
     /// Send SIGSTOP to the leader, and SIGCONT after --pause-secs
     Pause,
     /// For each server in turn, send SIGTERM, run --restart-cmd and wait until it serves again
-    Roll,
+    RollingRestart,
     /// For each follower and then the leader, send SIGKILL, run --restart-cmd and wait until it serves again
-    Each,
+    RollingKill,
     /// Send SIGKILL to one follower, run --restart-cmd after --pause-secs and wait until it has caught up
-    Away,
+    FollowerOutage,
 }
 
 impl FaultKind {
     pub fn needs_restart(self) -> bool {
-        matches!(self, FaultKind::Roll | FaultKind::Each | FaultKind::Away)
+        matches!(self, FaultKind::RollingRestart | FaultKind::RollingKill | FaultKind::FollowerOutage)
     }
 }
 
 /// A scripted workload. The `jobs` module has the implementations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum Job {
+    /// Synchronous creates with asynchronous deletes, as in the ZooKeeper paper.
     Create,
+    /// The time until all watchers of one key are notified.
     Fanout,
-    Churn,
-    Expire,
+    SessionChurn,
+    /// Simultaneous expiry of many ZooKeeper sessions.
+    SessionExpiry,
+    /// A cold start of all servers.
     Restart,
     /// Keep-alives of leases or sessions in a closed loop.
-    Keep,
+    KeepAlive,
     /// Lock contention in which each contender watches its predecessor.
-    Chain,
+    LockChain,
     /// Lock contention in which all contenders watch one key.
-    Herd,
+    LockHerd,
     /// The latency from a write to its watch notification.
-    Wake,
-    Elect,
+    WatchLatency,
+    /// Leader election among clients.
+    Election,
     /// A reconnection storm after a follower is killed.
-    Storm,
+    ReconnectStorm,
     /// The phases of the zk-latencies benchmark (create, set, get, delete and so on), with one request in flight per connection.
-    Phases,
-    /// Like `Phases`, with as many requests in flight as possible.
-    Flood,
+    ZkLatencySync,
+    /// Like `ZkLatencySync`, with as many requests in flight as possible.
+    ZkLatencyAsync,
     /// The read-heavy mix of keeper-bench.
-    Lists,
+    KeeperRead,
     /// The write-heavy mix of keeper-bench.
-    Multis,
+    KeeperWrite,
     /// Read and write transactions, as in etcd's txn-mixed benchmark.
-    Mixed,
-    /// Like `Mixed`, without reads.
+    TxnMixed,
+    /// Like `TxnMixed`, without reads.
     TxnPut,
     Kube,
     KubeChurn,
     KubeEvents,
     KubeLists,
     /// Scheduled renewal of many leases.
-    Renew,
+    LeaseRenewal,
     /// Simultaneous expiry of many leases.
-    Lapse,
-    /// Like `Lapse`, with many keys on each lease.
-    LapseLarge,
+    LeaseExpiry,
+    /// Like `LeaseExpiry`, with many keys on each lease.
+    LeaseExpiryLarge,
     /// Checks watches and leases during a failover.
-    Vigil,
+    EtcdFailover,
+    /// Registration and deregistration of service instances in Consul's catalog.
     Catalog,
     /// Like `Catalog`, with a check for each instance.
-    Register,
+    CatalogWithChecks,
     /// Scheduled renewal of many Consul TTL checks.
-    Checks,
+    CheckRenewal,
     /// Checks that renewed Consul checks and sessions survive a failover.
-    Flaps,
+    ConsulFailover,
     /// A service instance fails its check, which notifies all clients that watch the service's health.
-    Fails,
-    /// Like `Fails`, but the instance leaves a large catalog.
-    Leaves,
-    Services,
-    Discover,
+    CheckFailure,
+    /// Like `CheckFailure`, but the instance leaves a large catalog.
+    Deregistration,
+    /// The time and memory that it takes to register many services.
+    BulkRegistration,
+    ServiceDiscovery,
 }
 
 impl Job {
@@ -174,17 +181,17 @@ impl Job {
         match self {
             Job::Create | Job::Restart => 1024,
             Job::Fanout => 256,
-            Job::Wake => 32,
-            Job::Churn | Job::Expire | Job::Keep | Job::Storm => 0,
-            Job::Chain | Job::Herd | Job::Elect | Job::Lists | Job::Multis => 16,
-            Job::Phases | Job::Flood => 25,
-            Job::Mixed | Job::TxnPut => 256,
+            Job::WatchLatency => 32,
+            Job::SessionChurn | Job::SessionExpiry | Job::KeepAlive | Job::ReconnectStorm => 0,
+            Job::LockChain | Job::LockHerd | Job::Election | Job::KeeperRead | Job::KeeperWrite => 16,
+            Job::ZkLatencySync | Job::ZkLatencyAsync => 25,
+            Job::TxnMixed | Job::TxnPut => 256,
             Job::Kube | Job::KubeChurn | Job::KubeLists => 2048,
             Job::KubeEvents => 1024,
-            Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil => 100,
-            Job::Catalog | Job::Register | Job::Services => 0,
-            Job::Checks | Job::Flaps | Job::Fails | Job::Leaves => 0,
-            Job::Discover => 128,
+            Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover => 100,
+            Job::Catalog | Job::CatalogWithChecks | Job::BulkRegistration => 0,
+            Job::CheckRenewal | Job::ConsulFailover | Job::CheckFailure | Job::Deregistration => 0,
+            Job::ServiceDiscovery => 128,
         }
     }
 
@@ -192,7 +199,13 @@ impl Job {
     pub fn default_connections(self, clients: usize) -> usize {
         let is_shared = matches!(
             self,
-            Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil | Job::Checks | Job::Flaps | Job::Services
+            Job::LeaseRenewal
+                | Job::LeaseExpiry
+                | Job::LeaseExpiryLarge
+                | Job::EtcdFailover
+                | Job::CheckRenewal
+                | Job::ConsulFailover
+                | Job::BulkRegistration
         );
         if is_shared { clients.min(100) } else { clients }
     }
@@ -201,9 +214,12 @@ impl Job {
     pub fn can_share_connections(self, target: Protocol) -> bool {
         match target {
             Protocol::Etcd => {
-                matches!(self, Job::Fanout | Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil)
+                matches!(
+                    self,
+                    Job::Fanout | Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover
+                )
             }
-            Protocol::Consul => matches!(self, Job::Checks | Job::Flaps | Job::Services),
+            Protocol::Consul => matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration),
             _ => false,
         }
     }
@@ -211,15 +227,28 @@ impl Job {
     /// Returns the reason why this job cannot run over `target`, or `None` if it can.
     pub fn unsupported_reason(self, target: Protocol) -> Option<&'static str> {
         let (is_supported, reason) = match self {
-            Job::Churn | Job::Expire => (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk"),
-            Job::Mixed | Job::TxnPut | Job::Kube | Job::KubeChurn => (
+            Job::SessionChurn | Job::SessionExpiry => {
+                (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk")
+            }
+            Job::TxnMixed | Job::TxnPut | Job::Kube | Job::KubeChurn => (
                 matches!(target, Protocol::Etcd | Protocol::Native),
                 "this workload needs transactions on revisions: --target etcd or native",
             ),
-            Job::KubeEvents | Job::KubeLists | Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil => {
-                (target == Protocol::Etcd, "this workload needs features of etcd: --target etcd")
+            Job::KubeEvents
+            | Job::KubeLists
+            | Job::LeaseRenewal
+            | Job::LeaseExpiry
+            | Job::LeaseExpiryLarge
+            | Job::EtcdFailover => {
+                (target == Protocol::Etcd, "this workload uses requests that only etcd has: --target etcd")
             }
-            Job::Catalog | Job::Register | Job::Checks | Job::Flaps | Job::Fails | Job::Leaves | Job::Services => {
+            Job::Catalog
+            | Job::CatalogWithChecks
+            | Job::CheckRenewal
+            | Job::ConsulFailover
+            | Job::CheckFailure
+            | Job::Deregistration
+            | Job::BulkRegistration => {
                 (target == Protocol::Consul, "this workload needs Consul's catalog: --target consul")
             }
             _ => return None,
@@ -242,7 +271,7 @@ pub enum WriteKind {
     /// Read a key, then write it if it has not changed.
     Rmw,
     /// Compare-and-swap against the last seen revision, in one request.
-    Guard,
+    CompareAndSwap,
 }
 
 /// The exit codes, which scripts rely on.
@@ -257,13 +286,19 @@ pub enum Exit {
 }
 
 /// An error that ends a command without a result.
+#[derive(Debug)]
 pub struct Failure {
     pub exit: Exit,
-    pub reason: String,
+    pub error: anyhow::Error,
 }
 
-impl Failure {
-    pub fn new(exit: Exit, reason: impl Into<String>) -> Failure {
-        Failure { exit, reason: reason.into() }
+/// Attaches an exit code to an error.
+pub trait OrExit<T> {
+    fn or_exit(self, exit: Exit) -> Result<T, Failure>;
+}
+
+impl<T, E: Into<anyhow::Error>> OrExit<T> for Result<T, E> {
+    fn or_exit(self, exit: Exit) -> Result<T, Failure> {
+        self.map_err(|error| Failure { exit, error: error.into() })
     }
 }

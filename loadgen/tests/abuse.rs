@@ -14,14 +14,15 @@ const ATTEMPTS: usize = 3;
 /// Short attacks that a server must withstand. The test checks errors, elections and memory. It ignores latencies because other
 /// programs share the machine.
 const ATTACKS: &[&str] = &[
-    "--kind idle --crowd 2000 --pace 2000",
-    "--kind slow --crowd 300",
-    "--kind deaf --crowd 100",
-    "--kind frames --pace 300",
-    "--kind costly --crowd 3",
-    "--kind flood --pace 500",
+    "--kind idle --attack-conns 2000 --dial-rate 2000",
+    "--kind slow --attack-conns 300",
+    "--kind no-read --attack-conns 100",
+    "--kind malformed --dial-rate 300",
+    "--kind expensive --attack-conns 3",
+    "--kind flood --dial-rate 500",
 ];
-const SHORT_RUN_FLAGS: &str = "--json --keys 1000 --warmup 0 --quiet 1 --settle 1 --secs 4 --rate 500 --worse 1e9";
+const SHORT_RUN_FLAGS: &str =
+    "--json --keys 1000 --warmup 0 --baseline-secs 1 --settle-secs 1 --secs 4 --rate 500 --max-slowdown 1e9";
 
 fn run_abuse(target_args: &[&str], flags: &str) -> Output {
     let mut command = Command::new(LOADGEN);
@@ -39,15 +40,15 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), Stri
         let stderr = String::from_utf8_lossy(&output.stderr);
         let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}: {stderr}"))?;
         let report = &result["abuse"];
-        println!("{target} {flags}: {} {}", report["deeds"], report["servers"]);
-        if report["deeds"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
-            return Err(format!("there was no crowd: {report}"));
+        println!("{target} {flags}: {} {}", report["attack"], report["servers"]);
+        if report["attack"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
+            return Err(format!("the attack did not run: {report}"));
         }
         // Exit code 5 means that the client sent late, which does not matter here.
         if matches!(output.status.code(), Some(0 | 5)) {
             return Ok(());
         }
-        last_failure = format!("{} {}", report["harm"], result["error_codes"]);
+        last_failure = format!("{} {}", report["violations"], result["error_codes"]);
     }
     Err(last_failure)
 }
@@ -55,18 +56,18 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), Stri
 /// Checks that a server stall of 1.5 s is reported as a violation, even though the attack did not cause it.
 fn stall_is_reported() -> Result<(), String> {
     let null_server = NullServer::start_with("zk", &["--stall-at", "2.5", "--stall-ms", "1500"]);
-    let flags = "--kind idle --crowd 20 --timeout-ms 1000";
+    let flags = "--kind idle --attack-conns 20 --timeout-ms 1000";
     let output = run_abuse(&["--target", "zk", "--servers", &null_server.1], flags);
     let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
-    let violation = result["abuse"]["harm"][0].as_str().unwrap_or_default();
-    let is_reported = output.status.code() == Some(1) && violation.contains("requests of good clients failed");
+    let violation = result["abuse"]["violations"][0].as_str().unwrap_or_default();
+    let is_reported = output.status.code() == Some(1) && violation.contains("requests of well-behaved clients failed");
     if is_reported { Ok(()) } else { Err(format!("{:?}: {}", output.status, result["abuse"])) }
 }
 
 fn remote_server_is_rejected() -> Result<(), String> {
     let output = run_abuse(&["--target", "etcd", "--servers", "192.0.2.1:2379"], "--kind flood");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let is_rejected = output.status.code() == Some(2) && stderr.contains("--beyond-loopback");
+    let is_rejected = output.status.code() == Some(2) && stderr.contains("--allow-remote");
     if is_rejected { Ok(()) } else { Err(stderr.into_owned()) }
 }
 

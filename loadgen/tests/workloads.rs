@@ -141,7 +141,7 @@ const CASES: &[Case] = &[
     case("consul-scale-10k", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-services", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case(
-        "consul-vigil",
+        "consul-failover",
         NullConsul,
         "--clients 1",
         1.0,
@@ -186,7 +186,7 @@ const CASES: &[Case] = &[
     // A third of the leases is renewed each second.
     case("lease-renew", Etcd, "--clients 300 --connections 3", 300.0, &[Within("samples", 1.0, 101.0)]),
     case(
-        "lease-lapse",
+        "lease-expiry",
         Etcd,
         "--clients 20 --connections 2",
         20.0,
@@ -194,14 +194,14 @@ const CASES: &[Case] = &[
     ),
     // The metric `gone_after_due_ms` exists only if the watcher has seen the deletion of every key.
     case(
-        "lease-lapse-large",
+        "lease-expiry-large",
         Etcd,
         "--clients 2",
         2.0,
         &[Within("early", 0.0, 0.0), Within("gone_after_due_ms", 0.0, 60_000.0)],
     ),
     case(
-        "vigil",
+        "etcd-failover",
         Etcd,
         "--clients 10 --connections 2",
         10.0,

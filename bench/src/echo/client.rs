@@ -79,7 +79,7 @@ impl StageGroup for Client {
                 connection.unsent_frames += count;
                 let now = runtime::now();
                 while count > 0 {
-                    let (sent_at, remaining) = connection.in_flight.front_mut().expect("an answer to nothing");
+                    let (sent_at, remaining) = connection.in_flight.front_mut().expect("each response has a request");
                     let matched = count.min(*remaining);
                     self.latency_ns.saturating_record_n(now.since(*sent_at).0, matched);
                     (*remaining, count) = (*remaining - matched, count - matched);
@@ -94,7 +94,7 @@ impl StageGroup for Client {
                 connection.buffer = Some(buffer);
                 self.dirty.push(conn);
             }
-            other => self.error = Some(format!("the server is gone: {other:?}")),
+            other => self.error = Some(format!("the connection failed: {other:?}")),
         }
     }
 

@@ -74,12 +74,12 @@ impl StageGroup for EchoServer {
             NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {
                 unreachable!("the echo server never dials")
             }
-            NetEvent::Datagrams { .. } => unreachable!("the echo has no port for them"),
+            NetEvent::Datagrams { .. } => unreachable!("the echo server has no UDP socket"),
         }
     }
 
     fn on_disk<P: Ports>(&mut self, _: Nanos, _: DiskEvent, _: &mut P) {
-        unreachable!("the echo has no disk")
+        unreachable!("the echo server has no disk")
     }
 
     fn turn<P: Ports>(&mut self, _: Nanos, ports: &mut P) -> Turn {

@@ -91,7 +91,7 @@ fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
                 start = end - input.len();
             }
             ParseResult::Incomplete(bytes) => {
-                assert!(bytes > input.len(), "it asks for what is there");
+                assert!(bytes > input.len(), "the parser waits for bytes that it already has");
                 if end == stream.len() {
                     return parsed;
                 }
@@ -158,7 +158,7 @@ pub fn fuzz_filter(rng: &mut Rng) -> bool {
     }
     let text = String::from_utf8_lossy(&text);
     let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
-    let negated = Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the opposite of a filter is one");
+    let negated = Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the negation of a filter is valid");
     assert!(rows.iter().all(|row| filter.matches(row) != negated.matches(row)), "{text}");
     true
 }
@@ -198,8 +198,8 @@ pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
         let mut text = unpacked.clone();
         corrupt(rng, &mut text);
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
-        encoder.write_all(&text).expect("memory takes it");
-        archive = encoder.finish().expect("memory takes it");
+        encoder.write_all(&text).expect("writing to a vector cannot fail");
+        archive = encoder.finish().expect("writing to a vector cannot fail");
     } else {
         corrupt(rng, &mut archive);
     }

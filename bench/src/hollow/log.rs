@@ -65,7 +65,7 @@ impl Log {
     /// Records a completed write. Returns whether the durable index advanced.
     pub fn on_written(&mut self, index: u64) -> bool {
         let durable_before = self.durable;
-        let first_index = self.in_flight.front().expect("a write is out").0.0;
+        let first_index = self.in_flight.front().expect("a write is in flight").0.0;
         self.in_flight[(index - first_index) as usize].1 -= 1;
         while let Some((index, 0)) = self.in_flight.front().copied() {
             self.in_flight.pop_front();

@@ -166,7 +166,8 @@ impl Node {
                 self.close_chunk();
             }
             MessageKind::Durable => {
-                let peer = self.peers.iter_mut().find(|peer| peer.conn == conn).expect("a peer spoke");
+                let peer =
+                    self.peers.iter_mut().find(|peer| peer.conn == conn).expect("the connection belongs to a peer");
                 peer.durable = Index(number);
             }
             MessageKind::ReadIndex => self.send(conn, MessageKind::ReadIndexResponse, number, &[]),
@@ -198,7 +199,7 @@ impl Node {
     /// Responds to the reads of all rounds up to `round`, after a quorum has confirmed the leader.
     fn confirm_reads(&mut self, round: u64) {
         while self.reads.in_flight.front().is_some_and(|entry| entry.0 <= round) {
-            for (conn, request) in self.reads.in_flight.pop_front().expect("just seen").1 {
+            for (conn, request) in self.reads.in_flight.pop_front().expect("the queue is not empty").1 {
                 if let Some(out) = self.links.out(conn) {
                     wire::put_frame(out, wire::ResponseKind::Reply as u8, request, &self.responses.read);
                 }
@@ -284,7 +285,7 @@ impl StageGroup for Node {
             NetEvent::Sent { conn, buffer } => self.links.on_sent(conn, buffer),
             NetEvent::Closed { conn, .. } => {
                 self.links.close(conn);
-                assert!(self.peers.iter().all(|peer| peer.conn != conn), "a node is gone: the run is over");
+                assert!(self.peers.iter().all(|peer| peer.conn != conn), "a peer has disconnected");
             }
             NetEvent::Dialled { conn, .. } => {
                 self.links.open(conn);
@@ -292,12 +293,12 @@ impl StageGroup for Node {
                 self.send(conn, MessageKind::Hello, u64::from(self.node_id), &[]);
             }
             NetEvent::DialFailed { token, .. } => ports.dial(token, self.leader),
-            NetEvent::Datagrams { .. } => unreachable!("a node has no port for them"),
+            NetEvent::Datagrams { .. } => unreachable!("a node has no UDP socket"),
         }
     }
 
     fn on_disk<P: Ports>(&mut self, _: Nanos, event: DiskEvent, _: &mut P) {
-        let DiskEvent::Written { token, result } = event else { unreachable!("only writes are asked for") };
+        let DiskEvent::Written { token, result } = event else { unreachable!("a node submits only writes") };
         result.expect("the disk works");
         if self.log.on_written(token) && !self.is_leader() {
             let (leader, durable) = (self.peers[0].conn, self.log.durable.0);

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
+use anyhow::{Context, Result, bail};
 use quorate_checker::CheckError;
 use serde::Serialize;
 
@@ -64,19 +65,19 @@ impl Report {
 }
 
 /// Reads a history file. A parse error includes the line number.
-pub fn load(path: &Path) -> Result<Vec<HistoryEntry>, String> {
-    let file = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
+pub fn load(path: &Path) -> Result<Vec<HistoryEntry>> {
+    let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
     let mut entries = Vec::new();
     for (index, text) in BufReader::new(file).lines().enumerate() {
         let location = || format!("{}, line {}", path.display(), index + 1);
-        let text = text.map_err(|error| format!("{}: {error}", location()))?;
+        let text = text.with_context(location)?;
         if text.is_empty() {
             continue;
         }
         let entry: HistoryEntry =
-            serde_json::from_str(&text).map_err(|error| format!("{} is not a history line: {error}", location()))?;
+            serde_json::from_str(&text).with_context(|| format!("{} is not a history line", location()))?;
         if entry.end_ns < entry.start_ns {
-            return Err(format!("{} ends before it starts", location()));
+            bail!("{} ends before it starts", location());
         }
         entries.push(entry);
     }
@@ -110,7 +111,7 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
             Err(CheckError::SearchLimitReached { .. }) => report.undecided += 1,
             Err(_) => {
                 let key = key_history[0].key;
-                report.add_violation(|| format!("key {key}: no order of its operations explains what was read"));
+                report.add_violation(|| format!("key {key}: no order of its operations is linearizable"));
             }
         }
     }
@@ -177,7 +178,7 @@ fn check_sessions(entries: &mut [HistoryEntry], report: &mut Report) {
                 && earlier.revision > entry.revision
                 && entry.op != HistoryOp::Write
             {
-                report.add_violation(|| format!("a client's key went back: {entry:?} after {earlier:?}"));
+                report.add_violation(|| format!("a client's revision went backwards: {entry:?} after {earlier:?}"));
             }
         }
     }
@@ -194,7 +195,7 @@ fn check_key(entries: &[HistoryEntry], report: &mut Report) {
         match writes.get(&read.value) {
             None => report.add_violation(|| format!("a read returned a value that was never written: {read:?}")),
             Some(write) if write.outcome == Outcome::Fail => {
-                report.add_violation(|| format!("a refused write was read: {read:?} and {write:?}"));
+                report.add_violation(|| format!("a rejected write was read: {read:?} and {write:?}"));
             }
             Some(write) if write.start_ns > read.end_ns => {
                 report.add_violation(|| format!("read before it was written: {read:?} and {write:?}"));
@@ -288,11 +289,11 @@ mod tests {
             ("lost or stale", |entries| (entries[5].value, entries[5].revision) = (22, 4)),
             ("lost or stale", |entries| (entries[3].value, entries[3].revision) = (0, 0)),
             ("never written", |entries| entries[3].value = 99),
-            ("refused write", |entries| entries[4].outcome = Outcome::Fail),
+            ("rejected write", |entries| entries[4].outcome = Outcome::Fail),
             ("real-time order", |entries| entries[0].revision = 9),
             ("two writes", |entries| entries[1].revision = 5),
             ("revisions differ", |entries| entries[2].revision = 4),
-            ("went back", |entries| entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))),
+            ("went backwards", |entries| entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))),
         ];
         for (expected, corrupt) in corrupt {
             let mut entries = valid_history();

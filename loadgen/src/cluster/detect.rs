@@ -33,7 +33,7 @@ pub fn explain(error: String, server: SocketAddr, expected: Protocol, tls: bool)
         }
         Some(DetectedService::Tls) if !tls => format!("{error}; the port speaks TLS: pass --tls-ca FILE"),
         Some(DetectedService::Http) if !tls => {
-            format!("{error}; an HTTP server that is neither etcd nor Consul answers there")
+            format!("{error}; the port serves HTTP, but is neither etcd nor Consul")
         }
         _ => error,
     }

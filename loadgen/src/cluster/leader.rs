@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use quorate_tls::Socket;
 use quorate_wire::response::read_to_close;
 use serde::Serialize;
@@ -31,7 +32,7 @@ pub struct Node {
 }
 
 /// Returns the leader, waiting up to `ELECTION_TIMEOUT` for one to be elected.
-pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) -> Result<Node, String> {
+pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) -> Result<Node> {
     if let [node] = nodes {
         return Ok(node.clone());
     }
@@ -41,7 +42,7 @@ pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) ->
             return Ok(node.clone());
         }
         if Instant::now() > deadline {
-            return Err(format!("no server reported itself as leader within {} s", ELECTION_TIMEOUT.as_secs()));
+            bail!("no server reported itself as leader within {} s", ELECTION_TIMEOUT.as_secs());
         }
         thread::sleep(Duration::from_millis(100));
     }
@@ -107,7 +108,7 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let mut stream = stream.expect("a guest");
+                let mut stream = stream.expect("a connection");
                 let _ = stream.read(&mut [0; 1024]);
                 let _ = stream.write_all(response.as_bytes());
             }
@@ -130,10 +131,10 @@ mod tests {
             (Protocol::Consul, OK, consul),
         ] {
             let nodes = [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
-            assert_eq!(find_leader(target, &nodes, &SecurityConfig::default()).expect("one leads").id, 2, "{target:?}");
+            assert_eq!(find_leader(target, &nodes, &SecurityConfig::default()).expect("a leader").id, 2, "{target:?}");
         }
         let mut nodes = [node(1, OK), node(2, "HTTP/1.1 200 OK\r\n\r\n{\"leader\":2}")];
         nodes.iter_mut().for_each(|node| node.admin = Some(node.address));
-        assert_eq!(find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("one leads").id, 2);
+        assert_eq!(find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("a leader").id, 2);
     }
 }

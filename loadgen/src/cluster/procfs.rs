@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn the_statistics_of_this_process_are_readable() {
-        let own_usage = usage(std::process::id()).expect("we run");
+        let own_usage = usage(std::process::id()).expect("this process exists");
         assert!(own_usage.rss_kb > 100 && own_usage.context_switches > 0, "{own_usage:?}");
         assert_eq!(usage(u32::MAX), None);
     }

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
@@ -105,10 +106,12 @@ impl ProgramPaths {
         self.program.as_ref().map_or(Vec::new(), flags)
     }
 
-    fn quorate_program(&self) -> Result<PathBuf, String> {
+    fn quorate_program(&self) -> Result<PathBuf> {
         match self.program.as_ref().or(self.quorate_bin.as_ref()) {
             Some(program) => Ok(program.clone()),
-            None => std::env::current_exe().map(|exe| exe.with_file_name("quorate")).map_err(|error| error.to_string()),
+            None => std::env::current_exe()
+                .map(|exe| exe.with_file_name("quorate"))
+                .context("cannot find the loadgen executable"),
         }
     }
 }
@@ -123,12 +126,12 @@ pub struct RunningCluster {
 }
 
 impl RunningCluster {
-    pub fn start(system: System, paths: &ProgramPaths) -> Result<RunningCluster, String> {
+    pub fn start(system: System, paths: &ProgramPaths) -> Result<RunningCluster> {
         let data_dir = paths.data.join(format!("{}-{}", system.name(), std::process::id()));
         if data_dir.exists() {
-            return Err(format!("{} already exists; remove it, or pass another --data", data_dir.display()));
+            bail!("{} already exists; remove it, or pass another --data", data_dir.display());
         }
-        fs::create_dir_all(&data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+        fs::create_dir_all(&data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
         let (peers_script, peer_flags) = (paths.peers.clone(), paths.peer_flags(system));
         let mut cluster = RunningCluster { system, child: None, peers_script, peer_flags, data_dir };
         match system {
@@ -142,35 +145,32 @@ impl RunningCluster {
         self.data_dir.join("cluster.json")
     }
 
-    fn start_quorate(&mut self, paths: &ProgramPaths) -> Result<(), String> {
+    fn start_quorate(&mut self, paths: &ProgramPaths) -> Result<()> {
         let program = paths.quorate_program()?;
         let log = self.data_dir.join("dev.log");
-        let out = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
+        let out = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         let child = Command::new(&program)
             .args(["dev", "--nodes", "3", "--port-offset", PORT_OFFSET, "--data"])
             .arg(&self.data_dir)
             .stdin(Stdio::null())
-            .stdout(out.try_clone().map_err(|error| error.to_string())?)
+            .stdout(out.try_clone()?)
             .stderr(out)
             .spawn()
-            .map_err(|error| format!("{}: {error}; build it, or pass --quorate-bin", program.display()))?;
+            .map_err(|error| anyhow!("{}: {error}; build it, or pass --quorate-bin", program.display()))?;
         let child = self.child.insert(child);
         let start = Instant::now();
         while !self.data_dir.join("cluster.json").exists() {
-            let has_exited = child.try_wait().map_err(|error| error.to_string())?.is_some();
+            let has_exited = child.try_wait()?.is_some();
             if has_exited || start.elapsed() > READY_TIMEOUT {
                 let log_text = fs::read_to_string(&log).unwrap_or_default();
-                return Err(format!(
-                    "quorate does not start: {}",
-                    log_text.lines().last().unwrap_or("it printed nothing")
-                ));
+                bail!("quorate did not start: {}", log_text.lines().last().unwrap_or("it printed nothing"));
             }
             thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }
 
-    fn run_peers_script(&self, verb: &[&str], flags: &[&str]) -> Result<(), String> {
+    fn run_peers_script(&self, verb: &[&str], flags: &[&str]) -> Result<()> {
         let status = Command::new(&self.peers_script)
             .args(verb)
             .arg(self.system.name())
@@ -180,12 +180,9 @@ impl RunningCluster {
             .args(&self.peer_flags)
             .stdout(Stdio::null())
             .status()
-            .map_err(|error| format!("{}: {error}; pass --peers", self.peers_script.display()))?;
-        if status.success() {
-            Ok(())
-        } else {
-            Err(format!("{} {} failed", self.peers_script.display(), verb.join(" ")))
-        }
+            .map_err(|error| anyhow!("{}: {error}; pass --peers", self.peers_script.display()))?;
+        ensure!(status.success(), "{} {} failed", self.peers_script.display(), verb.join(" "));
+        Ok(())
     }
 }
 

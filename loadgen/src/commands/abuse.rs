@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
+use anyhow::{Context, Result, anyhow, bail};
 use attacker::{AttackConfig, AttackStats, Attacker};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -25,7 +26,7 @@ use crate::plan::args::{LoadArgs, TargetArgs};
 use crate::plan::{Phase, Plan};
 use crate::results::{self, output};
 use crate::types::Protocol;
-use crate::types::{Exit, Failure};
+use crate::types::{Exit, Failure, OrExit};
 
 const CONNECTIONS_MAX: usize = 100_000;
 const DIAL_RATE_MAX: f64 = 100_000.0;
@@ -33,8 +34,8 @@ const SECS_MAX: u64 = 3600;
 
 #[derive(Args, Clone, Debug)]
 #[command(
-    mut_arg("secs", |secs| secs.default_value("30").help("How long the crowd stays, in seconds")),
-    mut_arg("rate", |rate| rate.default_value("5000").help("Requests a second of the good clients")),
+    mut_arg("secs", |secs| secs.default_value("30").help("Duration of the attack in seconds")),
+    mut_arg("rate", |rate| rate.default_value("5000").help("Requests per second of the well-behaved clients")),
     mut_arg("reads", |reads| reads.default_value("50"))
 )]
 pub struct AbuseArgs {
@@ -43,28 +44,28 @@ pub struct AbuseArgs {
     pub kind: AbuseKind,
     /// Number of concurrent attack connections [default: 10 to 10,000, depending on --kind]
     #[arg(long, value_name = "N")]
-    pub crowd: Option<usize>,
+    pub attack_conns: Option<usize>,
     /// Attack connections opened per second, including replacements for closed ones [default: 10 to 1,000, depending on --kind]
     #[arg(long, value_name = "N")]
-    pub pace: Option<f64>,
+    pub dial_rate: Option<f64>,
     /// Seconds to run only the well-behaved clients, both before and after the attack
     #[arg(long, value_name = "S", default_value_t = 10)]
-    pub quiet: u64,
+    pub baseline_secs: u64,
     /// Seconds after the attack during which latencies are not checked
     #[arg(long, value_name = "S", default_value_t = 10)]
-    pub settle: u64,
+    pub settle_secs: u64,
     /// Fail if the p99 latency exceeds its value before the attack by more than this factor
     #[arg(long, value_name = "TIMES", default_value_t = 2.0)]
-    pub worse: f64,
+    pub max_slowdown: f64,
     /// Fail if a server's resident memory grows by more than this
     #[arg(long, value_name = "MB", default_value_t = 256)]
-    pub memory_mb: u64,
+    pub max_growth_mb: u64,
     /// Allow servers on other hosts. Pass it only if they are yours and have no other users
     #[arg(long)]
-    pub beyond_loopback: bool,
+    pub allow_remote: bool,
 
     #[command(flatten)]
-    pub place: TargetArgs,
+    pub target: TargetArgs,
     #[command(flatten)]
     pub load: LoadArgs,
     #[command(flatten)]
@@ -78,31 +79,31 @@ pub struct AbuseArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum AbuseKind {
     /// Connections that send nothing, half of them after a handshake
     Idle,
     /// Requests that are sent byte by byte, one byte a second
     Slow,
     /// Clients that watch and send requests, but never read
-    Deaf,
+    NoRead,
     /// One malformed frame per connection, half of them after a handshake
-    Frames,
+    Malformed,
     /// The most expensive valid requests, one after the other on each connection
-    Costly,
+    Expensive,
     /// Connections that are closed as soon as they are open, half of them after a handshake
     Flood,
 }
 
 impl AbuseKind {
-    /// The defaults of `--crowd` and `--pace`.
+    /// The defaults of `--attack-conns` and `--dial-rate`.
     fn defaults(self) -> (usize, f64) {
         match self {
             AbuseKind::Idle => (10_000, 1000.0),
             AbuseKind::Slow => (1000, 500.0),
-            AbuseKind::Deaf => (500, 100.0),
-            AbuseKind::Frames => (500, 500.0),
-            AbuseKind::Costly => (10, 10.0),
+            AbuseKind::NoRead => (500, 100.0),
+            AbuseKind::Malformed => (500, 500.0),
+            AbuseKind::Expensive => (10, 10.0),
             AbuseKind::Flood => (1000, 1000.0),
         }
     }
@@ -113,50 +114,52 @@ struct Scenario {
     config: AttackConfig,
     plan: Plan,
     max_slowdown: f64,
-    memory_mb: u64,
+    max_growth_mb: u64,
 }
 
 impl Scenario {
-    fn from_args(args: &AbuseArgs) -> Result<Scenario, String> {
+    fn from_args(args: &AbuseArgs) -> Result<Scenario> {
         let (connections, dial_rate) = args.kind.defaults();
-        let (connections, dial_rate) = (args.crowd.unwrap_or(connections), args.pace.unwrap_or(dial_rate));
+        let (connections, dial_rate) = (args.attack_conns.unwrap_or(connections), args.dial_rate.unwrap_or(dial_rate));
         if connections == 0 || connections > CONNECTIONS_MAX {
-            return Err(format!("--crowd {connections} is not between 1 and {CONNECTIONS_MAX}"));
+            bail!("--attack-conns {connections} is not between 1 and {CONNECTIONS_MAX}");
         }
         if !(0.1..=DIAL_RATE_MAX).contains(&dial_rate) {
-            return Err(format!("--pace {dial_rate} is not between 0.1 and {DIAL_RATE_MAX}"));
+            bail!("--dial-rate {dial_rate} is not between 0.1 and {DIAL_RATE_MAX}");
         }
         let mut load = args.load.clone();
         if !load.phases.is_empty() || load.rate <= 0.0 {
-            return Err(
-                "well-behaved clients need a single --rate, because the run has its own phases: before, during and after the abuse".into(),
+            bail!(
+                "well-behaved clients need a single --rate, because the run has its own phases: before, during and after the abuse"
             );
         }
-        if load.secs == 0 || load.secs > SECS_MAX || args.quiet == 0 || args.settle == 0 {
-            return Err(format!("--secs must be 1 to {SECS_MAX}, --quiet and --settle at least 1"));
+        if load.secs == 0 || load.secs > SECS_MAX || args.baseline_secs == 0 || args.settle_secs == 0 {
+            bail!("--secs must be 1 to {SECS_MAX}, --baseline-secs and --settle-secs at least 1");
         }
         let rate = std::mem::take(&mut load.rate);
-        load.phases = [args.quiet, load.secs, args.settle, args.quiet].map(|secs| Phase { secs, rate }).into();
-        let plan = run::choose_servers(Plan::from_args(&args.place, &load)?)?;
-        if plan.job.is_some() || plan.harm.is_some() {
-            return Err("this workload is scripted; choose a plain read/write workload".into());
+        load.phases = [args.baseline_secs, load.secs, args.settle_secs, args.baseline_secs]
+            .map(|secs| Phase { secs, rate })
+            .into();
+        let plan = run::choose_servers(Plan::from_args(&args.target, &load)?)?;
+        if plan.job.is_some() || plan.default_fault.is_some() {
+            bail!("this workload is scripted; choose a plain read/write workload");
         }
         let remote = plan.servers.iter().find(|server| !server.ip().is_loopback());
-        if let (Some(remote), false) = (remote, args.beyond_loopback) {
-            return Err(format!(
-                "{remote} is not on this machine; if it is your own server and may be disrupted, pass --beyond-loopback"
-            ));
+        if let (Some(remote), false) = (remote, args.allow_remote) {
+            bail!(
+                "{remote} is not on this machine; if it is your own server and may be disrupted, pass --allow-remote"
+            );
         }
         attacker::raise_file_limit(connections + plan.conns)?;
         let config = AttackConfig::new(args.kind, connections, dial_rate, &plan);
-        Ok(Scenario { config, plan, max_slowdown: args.worse, memory_mb: args.memory_mb })
+        Ok(Scenario { config, plan, max_slowdown: args.max_slowdown, max_growth_mb: args.max_growth_mb })
     }
 }
 
 /// The thread that runs the `Attacker`.
 struct AttackThread {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<AttackStats, String>>,
+    thread: JoinHandle<Result<AttackStats>>,
 }
 
 impl AttackThread {
@@ -170,16 +173,16 @@ impl AttackThread {
                 Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),
                 Protocol::Etcd => Attacker::<etcd::EtcdClient>::run(config, should_stop),
                 Protocol::Consul => Attacker::<consul::ConsulClient>::run(config, should_stop),
-                Protocol::Dns => return Err("abuse does not support DNS; choose another --target".into()),
+                Protocol::Dns => bail!("abuse does not support DNS; choose another --target"),
             }
-            .map_err(|error| format!("the crowd: {error}"))
+            .context("the attack failed")
         });
         AttackThread { stop, thread }
     }
 
-    fn stop(self) -> Result<AttackStats, String> {
+    fn stop(self) -> Result<AttackStats> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap_or_else(|_| Err("the crowd's thread died".into()))
+        self.thread.join().unwrap_or_else(|_| Err(anyhow!("the attack thread panicked")))
     }
 }
 
@@ -190,7 +193,7 @@ struct AttackScheduler {
     start_sec: u64,
     stop_sec: u64,
     attack: Option<AttackThread>,
-    stats: Option<Result<AttackStats, String>>,
+    stats: Option<Result<AttackStats>>,
     monitor: ServerMonitor,
 }
 
@@ -218,13 +221,12 @@ impl AttackScheduler {
 }
 
 pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
-    let usage_error = |error: String| Failure::new(Exit::Usage, error);
-    let scenario = Scenario::from_args(args).map_err(usage_error)?;
+    let scenario = Scenario::from_args(args).or_exit(Exit::Usage)?;
     if let Some(dir) = &args.results {
-        results::prepare_dir(dir).map_err(usage_error)?;
+        results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }
     let (plan, config) = (&scenario.plan, scenario.config.clone());
-    let start_sec = plan.warmup + args.quiet;
+    let start_sec = plan.warmup + args.baseline_secs;
     let monitor = ServerMonitor::new(plan);
     let mut scheduler = AttackScheduler {
         config: Some(config),
@@ -236,15 +238,15 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
     };
     let measurement = run::run(plan, None, &mut scheduler);
     scheduler.stop_attack();
-    let measurement = measurement.map_err(Failure::from)?;
-    let stats = scheduler.stats.unwrap_or_else(|| Err("the run ended before the abuse began".into()));
+    let measurement = measurement?;
+    let stats = scheduler.stats.unwrap_or_else(|| Err(anyhow!("the run ended before the abuse began")));
     let findings = Findings::new(&scenario, &measurement, stats, scheduler.monitor.report());
     let mut json = output::run_json(plan, &measurement, None);
     json["abuse"] = findings.to_json(&scenario);
     if let Some(dir) = &args.results
         && let Err(error) = results::write(dir, plan, &measurement, &json)
     {
-        eprintln!("loadgen: {}: {error}; the printed figures were not saved completely", dir.display());
+        eprintln!("loadgen: {}: {error}; the results were not saved completely", dir.display());
         return Ok(Exit::Partial);
     }
     if args.json {

@@ -17,12 +17,12 @@ pub struct Cli {
     pub command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 a check failed, 2 usage, 3 cannot connect, \
-4 partial (what was measured is printed), 5 invalid run (late sends, or the client was the limit)";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error, 3 cannot connect, \
+4 partial run (the measurements so far are printed), 5 invalid run (late sends, or the client was the bottleneck)";
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Put load on a cluster and measure it
+    /// Run a workload against a cluster and measure it
     Run(Box<RunArgs>),
     /// List the named workloads, with their sources and published results
     List,
@@ -42,13 +42,13 @@ pub enum Command {
     Null(NullArgs),
     /// Run as a child process of a run with --procs
     #[command(hide = true)]
-    Part,
+    Worker,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
     #[command(flatten)]
-    pub place: TargetArgs,
+    pub target: TargetArgs,
     #[command(flatten)]
     pub load: LoadArgs,
 
@@ -90,7 +90,8 @@ pub struct EnvArgs {
 
 #[derive(Args, Debug)]
 pub struct CompareArgs {
-    /// The first system. NAME (quorate-native, quorate-zk, zookeeper, etcd, consul) starts a fresh cluster for every run.
+    /// The first system. NAME (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul) starts a fresh
+    /// cluster for every run.
     /// NAME@PROGRAM selects the binary, as in etcd@old/etcd (for ZooKeeper, the directory that contains lib). TARGET=CLUSTER.json
     /// uses a running cluster, as in native=quorate-data/cluster.json
     #[arg(long)]
@@ -107,7 +108,7 @@ pub struct CompareArgs {
     #[command(flatten)]
     pub load: LoadArgs,
     #[command(flatten)]
-    pub place: ProgramPaths,
+    pub programs: ProgramPaths,
     /// Store each run's results in this directory, as runs/WORKLOAD/SYSTEM/PAIR
     #[arg(long, value_name = "DIR")]
     pub results: Option<PathBuf>,

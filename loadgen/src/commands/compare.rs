@@ -7,6 +7,7 @@ mod folder;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::ValueEnum;
 use quorate_base::Rng;
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ use crate::plan::args::TargetArgs;
 use crate::results;
 use crate::results::output;
 use crate::results::report::NOISE_ROUNDS;
-use crate::types::{Exit, Failure, Job, Protocol};
+use crate::types::{Exit, Failure, Job, OrExit, Protocol};
 
 const RESAMPLES: usize = 10_000;
 /// The minimum number of pairs for a meaningful bootstrap interval.
@@ -53,18 +54,18 @@ enum Side {
 }
 
 impl Side {
-    fn parse(text: &str, paths: &ProgramPaths) -> Result<Side, String> {
+    fn parse(text: &str, paths: &ProgramPaths) -> Result<Side> {
         let (name, program) = text.split_once('@').map_or((text, None), |(name, path)| (name, Some(path)));
         if let Ok(system) = System::from_str(name, true) {
             if let Some(missing) = program.filter(|path| !Path::new(path).exists()) {
-                return Err(format!("{missing:?} does not exist; write the path of the program after {name}@"));
+                bail!("{missing:?} does not exist; write the path of the program after {name}@");
             }
             return Ok(Side::Managed(system, ProgramPaths { program: program.map(PathBuf::from), ..paths.clone() }));
         }
-        let (target, cluster) = text.split_once('=').ok_or_else(|| {
-            format!("{text:?} is neither a system (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul), nor SYSTEM@PROGRAM, nor TARGET=CLUSTER.json")
-        })?;
-        let target = Protocol::from_str(target, true).map_err(|_| format!("{target} is not a known protocol"))?;
+        let (target, cluster) = text.split_once('=').with_context(|| {
+format!("{text:?} is not SYSTEM, SYSTEM@PROGRAM or TARGET=CLUSTER.json; `loadgen compare --help` lists the systems")
+})?;
+        let target = Protocol::from_str(target, true).map_err(|_| anyhow!("{target} is not a known protocol"))?;
         Ok(Side::Existing(target, cluster.into()))
     }
 
@@ -121,10 +122,9 @@ pub struct Outcome {
 }
 
 pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
-    let usage_error = |error: String| Failure::new(Exit::Usage, error);
-    let side = |text: &str| Side::parse(text, &args.place).map_err(usage_error);
+    let side = |text: &str| Side::parse(text, &args.programs).or_exit(Exit::Usage);
     let (a, b) = (side(&args.a)?, side(&args.b)?);
-    let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose()?;
+    let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose().or_exit(Exit::Usage)?;
     let run_dir = |side: usize, round: &str| folder.as_ref().map(|folder| folder.run_dir(side, round));
     let (mut pairs, mut noise, mut exit, mut abort_reason) = (Vec::new(), None, Exit::Success, None);
     let mut run_pairs = || -> Result<(), Failure> {
@@ -148,12 +148,12 @@ pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
         if pairs.is_empty() {
             return Err(failure);
         }
-        abort_reason = Some(failure.reason);
+        abort_reason = Some(format!("{:#}", failure.error));
         exit = Exit::Partial;
     }
     let mut outcome = report(args, &pairs, noise.as_ref(), abort_reason, exit);
     if let Some(Err(error)) = folder.map(|folder| folder.write_verdicts(&outcome.json)) {
-        eprintln!("loadgen: {error}; the printed figures were not saved completely");
+        eprintln!("loadgen: {error:#}; the results were not saved completely");
         outcome.exit = Exit::Partial;
     }
     Ok(outcome)
@@ -161,21 +161,21 @@ pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
 
 /// The warm-up time for both sides. If ZooKeeper is started for each run, the warm-up is extended to cover JIT compilation.
 fn warmup_secs(args: &CompareArgs) -> u64 {
-    let is_cold = |side: &String| matches!(Side::parse(side, &args.place), Ok(Side::Managed(System::Zookeeper, _)));
+    let is_cold = |side: &String| matches!(Side::parse(side, &args.programs), Ok(Side::Managed(System::Zookeeper, _)));
     if is_cold(&args.a) || is_cold(&args.b) { args.load.warmup.max(JVM_WARMUP_SECS) } else { args.load.warmup }
 }
 
 /// Runs the workload once against `side` and returns the result as JSON.
 fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
     let (target, cluster, _running) = match side {
-        Side::Managed(system, location) => {
-            let running = RunningCluster::start(*system, location)
-                .map_err(|error| Failure::new(Exit::CannotConnect, format!("{}: {error}", system.name())))?;
+        Side::Managed(system, programs) => {
+            let running =
+                RunningCluster::start(*system, programs).context(system.name()).or_exit(Exit::CannotConnect)?;
             (system.protocol(), running.cluster_file(), Some(running))
         }
         Side::Existing(target, cluster) => (*target, cluster.into(), None),
     };
-    let location = TargetArgs {
+    let target_args = TargetArgs {
         target: Some(target),
         system: None,
         cluster: Some(cluster),
@@ -183,9 +183,7 @@ fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit:
         pids: Vec::new(),
         credentials: Default::default(),
     };
-    let mut plan = Plan::from_args(&location, &args.load)
-        .and_then(run::choose_servers)
-        .map_err(|error| Failure::new(Exit::Usage, error))?;
+    let mut plan = Plan::from_args(&target_args, &args.load).and_then(run::choose_servers).or_exit(Exit::Usage)?;
     plan.warmup = warmup_secs(args);
     if let Some(job) = plan.job {
         return run_job(&plan, job, results_dir, exit);
@@ -193,7 +191,7 @@ fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit:
     let mut progress = Progress::new();
     let measurement = run::run(&plan, None, &mut progress);
     progress.clear();
-    let measurement = measurement.map_err(Failure::from)?;
+    let measurement = measurement?;
     let problems = output::find_problems(&plan, &measurement);
     if !problems.partial.is_empty() {
         *exit = Exit::Partial;
@@ -203,25 +201,27 @@ fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit:
     let json = output::run_json(&plan, &measurement, None);
     if let Some(dir) = results_dir {
         results::write(&dir, &plan, &measurement, &json)
-            .map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", dir.display())))?;
+            .with_context(|| format!("cannot write to {}", dir.display()))
+            .or_exit(Exit::Partial)?;
     }
     Ok(json)
 }
 
 /// Runs a scripted workload once and returns the result as JSON.
 fn run_job(plan: &Plan, job: Job, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
-    if matches!(job, Job::Restart | Job::Storm) {
-        let error = "this workload kills servers, which compare does not do; use `loadgen run` for each system";
-        return Err(Failure::new(Exit::Usage, error));
+    if matches!(job, Job::Restart | Job::ReconnectStorm) {
+        let error = anyhow!("compare does not support workloads that kill servers; use `loadgen run` for each system");
+        return Err(error).or_exit(Exit::Usage);
     }
-    let result = crate::jobs::run(plan, job).map_err(Failure::from)?;
+    let result = crate::jobs::run(plan, job)?;
     if !result.problems.is_empty() {
         *exit = Exit::Partial;
     }
     let json = crate::jobs::to_json(plan, &result);
     if let Some(dir) = results_dir {
         results::write_job(&dir, &json, &result.latency)
-            .map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", dir.display())))?;
+            .with_context(|| format!("cannot write to {}", dir.display()))
+            .or_exit(Exit::Partial)?;
     }
     Ok(json)
 }
@@ -240,7 +240,7 @@ fn report(
         args.a,
         args.b,
         pairs.len(),
-        load.workload.as_deref().unwrap_or("a load by flags"),
+        load.workload.as_deref().unwrap_or("custom workload"),
         warmup_secs(args)
     );
     let _ = writeln!(
@@ -282,19 +282,19 @@ fn report(
     if pairs.len() < PAIRS_MIN {
         let _ = writeln!(
             text,
-            "{} pairs: their interval is no more than their spread; a claim wants {PAIRS_MIN}",
+            "{} pairs: their interval is only the range of the ratios; run at least {PAIRS_MIN} for a confidence interval",
             pairs.len()
         );
     }
     let is_behind = |result: &Value| result["behind"].as_array().is_some_and(|list| !list.is_empty());
     if pairs.iter().any(|(a, b)| is_behind(a) || is_behind(b)) {
-        text.push_str("BEHIND: a system did less than --rate asks; its latencies are those of a queue that grows\n");
+        text.push_str("BEHIND: a system did not sustain --rate, so its latencies reflect a growing queue\n");
     }
     if exit == Exit::Invalid || exit == Exit::Partial {
-        text.push_str("INVALID or PARTIAL runs among these: see them one by one with `loadgen run`\n");
+        text.push_str("Some runs are INVALID or PARTIAL; to see why, repeat them with `loadgen run`\n");
     }
     if let Some(error) = &abort_reason {
-        let _ = writeln!(text, "PARTIAL: broken off after {} pairs: {error}", pairs.len());
+        let _ = writeln!(text, "PARTIAL: aborted after {} pairs: {error}", pairs.len());
     }
     let runs: Vec<Value> = pairs.iter().map(|(a, b)| json!({ "a": a, "b": b })).collect();
     let json = json!({

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::str::FromStr;
 
+use anyhow::{Result, anyhow};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -26,10 +27,10 @@ pub struct Objective {
 }
 
 impl FromStr for Objective {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Objective, String> {
-        let syntax_error = || format!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
+    fn from_str(text: &str) -> Result<Objective> {
+        let syntax_error = || anyhow!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
         let (percentile, limit) = text.split_once("<=").ok_or_else(syntax_error)?;
         let quantile = match percentile.trim() {
             "max" => 1.0,
@@ -175,7 +176,7 @@ fn report(
         let cell = |field: &str| step.json[field].as_f64().unwrap_or(0.0);
         let verdict = match (step.misses.is_empty(), step.invalid) {
             (_, true) => format!("INVALID: {}", step.json["invalid"][0].as_str().unwrap_or_default()),
-            (true, _) => "kept".into(),
+            (true, _) => "met".into(),
             (false, _) => format!("missed: {}", step.misses.join(", ")),
         };
         let _ = writeln!(
@@ -194,8 +195,8 @@ fn report(
     let invalid = steps.iter().any(|step| step.invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
     let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
     let _ = match passing_rate > 0.0 {
-        true => writeln!(text, "highest rate found that keeps {}: {passing_rate:.0}/s", objective.text),
-        false => writeln!(text, "no rate that was tried keeps {}", objective.text),
+        true => writeln!(text, "highest rate found that meets {}: {passing_rate:.0}/s", objective.text),
+        false => writeln!(text, "no tested rate meets {}", objective.text),
     };
     if invalid {
         text.push_str("INVALID: the result depends on a step in which the client was too slow\n");
@@ -235,12 +236,13 @@ mod tests {
 
     #[test]
     fn objectives_are_parsed() {
-        let parse = |text: &str| text.parse::<Objective>().map(|parse| (parse.quantile, parse.at_most_ns));
-        assert_eq!(parse("p99<=5ms"), Ok((0.99, 5_000_000)));
-        assert_eq!(parse("p99.9 <= 250us"), Ok((0.9990000000000001, 250_000)));
-        assert_eq!(parse("max<=1.5s"), Ok((1.0, 1_500_000_000)));
+        let parse =
+            |text: &str| text.parse::<Objective>().ok().map(|objective| (objective.quantile, objective.at_most_ns));
+        assert_eq!(parse("p99<=5ms"), Some((0.99, 5_000_000)));
+        assert_eq!(parse("p99.9 <= 250us"), Some((0.9990000000000001, 250_000)));
+        assert_eq!(parse("max<=1.5s"), Some((1.0, 1_500_000_000)));
         for invalid in ["p99", "p99<5ms", "p101<=5ms", "p99<=5", "p99<=0ms", "mean<=1ms"] {
-            assert!(parse(invalid).is_err(), "{invalid}");
+            assert!(parse(invalid).is_none(), "{invalid}");
         }
     }
 }

@@ -89,7 +89,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         });
         result.map_err(|error| {
             let error = match error_code {
-                0 => error.unwrap_or("no answer in time".into()),
+                0 => error.unwrap_or("timed out".into()),
                 code => code_name(self.plan.target, code),
             };
             RunError::Prepare(format!("{pending} sessions or leases could not be opened: {error}"))
@@ -142,11 +142,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             Ok(()) if result_code == 0 || result_code == NODE_EXISTS => Ok(done_at),
             Ok(()) => {
                 let code = code_name(self.plan.target, result_code);
-                Err(RunError::Prepare(format!("the server refuses to {description} with {code}")))
+                Err(RunError::Prepare(format!("cannot {description}: the server responded with {code}")))
             }
-            Err(error) => {
-                Err(RunError::Prepare(format!("{description}: {}", error.unwrap_or("no answer in time".into()))))
-            }
+            Err(error) => Err(RunError::Prepare(format!("{description}: {}", error.unwrap_or("timed out".into())))),
         }
     }
 
@@ -163,7 +161,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             Event::Disconnected if received.client == client => Err(()),
             _ => Ok(false),
         });
-        let to_error = |error: Option<String>| RunError::Prepare(error.unwrap_or("no answer in time".into()));
+        let to_error = |error: Option<String>| RunError::Prepare(error.unwrap_or("timed out".into()));
         result.map_err(to_error)?;
         number.ok_or_else(|| to_error(None))
     }
@@ -197,7 +195,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             let remaining = pending;
             let to_error = |error: String| RunError::Prepare(format!("{remaining} of {count} requests: {error}"));
             if clock.now() >= deadline {
-                return Err(to_error("no answer in time".into()));
+                return Err(to_error("timed out".into()));
             }
             self.pool.turn(deadline, &mut self.events).map_err(local_error)?;
             // Handle all events of the turn, because a watch may fire after the last response.
@@ -257,7 +255,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         let create = |pool: &mut ClientPool<T>, client, index, tag| {
             pool.send(client, Request::Create { key: &key(index), ephemeral: false }, tag);
         };
-        self.run_batch_with_retries(clients, count, 1, create, "keys could not be made")
+        self.run_batch_with_retries(clients, count, 1, create, "keys could not be created")
     }
 
     /// Returns the directory of the keys, and creates it if the protocol has directories.
@@ -265,7 +263,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         let prefix = &self.plan.prefix;
         let root = prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
         if self.plan.target == Protocol::Zk {
-            self.call(client, Request::Create { key: &root, ephemeral: false }, "make the directory of the keys")?;
+            self.call(client, Request::Create { key: &root, ephemeral: false }, "create the parent of the keys")?;
         }
         Ok(root)
     }

@@ -67,7 +67,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     metrics.insert("max_gap_ms".into(), super::millis(max_gap));
     metrics.insert("errors".into(), errors.into());
     let problems = match result {
-        Err(Some(error)) => vec![format!("a worker lost its server: {error}")],
+        Err(Some(error)) => vec![format!("a worker lost its connection: {error}")],
         _ => Vec::new(),
     };
     Ok(JobResult { metrics, latency, problems })

@@ -42,7 +42,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let service = |index: usize| format!("{root}/service-{run_id}-{index:05}");
     if plan.target == Protocol::Zk {
         for index in 0..services {
-            ctx.call(first_client, Request::Create { key: &service(index), ephemeral: false }, "make a service")?;
+            ctx.call(first_client, Request::Create { key: &service(index), ephemeral: false }, "create a service")?;
         }
     }
     ctx.open_sessions(first_client, plan.conns)?;
@@ -129,7 +129,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 }
                 Event::Done { code, .. } => errors += u64::from(code != 0),
                 Event::Disconnected => {
-                    problems.push(format!("a client lost its server: {}", ctx.pool.take_error()));
+                    problems.push(format!("a client lost its connection: {}", ctx.pool.take_error()));
                     break 'window;
                 }
                 _ => {}

@@ -70,7 +70,7 @@ impl Election {
         });
         match (result, self.holder) {
             (Ok(()), Some(holder)) => Ok((holder, self.known_at)),
-            (Err(Some(error)), _) => Err(RunError::Prepare(format!("a candidate lost its server: {error}"))),
+            (Err(Some(error)), _) => Err(RunError::Prepare(format!("a candidate lost its connection: {error}"))),
             _ => {
                 let secs = TIMEOUT / SECOND;
                 Err(RunError::Prepare(format!("no leader was elected and known to all candidates within {secs} s")))

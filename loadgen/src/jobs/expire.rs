@@ -23,7 +23,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let writer = ctx.connect_clients(2)?;
     let counting_client = writer + 1;
     let root = format!("{}/expire", ctx.create_root(writer)?);
-    ctx.call(writer, Request::Create { key: &root, ephemeral: false }, "make the directory")?;
+    ctx.call(writer, Request::Create { key: &root, ephemeral: false }, "create the parent key")?;
     let first_client = ctx.connect_clients(plan.conns)?;
     create_ephemerals(&mut ctx, first_client, &root)?;
 
@@ -72,7 +72,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     meter.stop(plan, clock, (disconnected.len() * EPHEMERALS_PER_SESSION) as u64, &mut metrics);
     let mut problems = Vec::new();
     if all_deleted_at == 0 {
-        problems.push(format!("{} ephemerals of cut sessions were left", remaining - surviving_keys));
+        problems.push(format!("{} ephemeral znodes of disconnected sessions still exist", remaining - surviving_keys));
     } else {
         metrics.insert("gone_after_due_ms".into(), millis(all_deleted_at.saturating_sub(last_expiry)));
         metrics.insert("all_gone_ms".into(), millis(all_deleted_at - start));
@@ -115,7 +115,7 @@ fn create_ephemerals<T: ClientProtocol>(
         _ => Ok(false),
     });
     result.map_err(|error| {
-        let error = error.unwrap_or("no answer in time".into());
-        RunError::Prepare(format!("{pending} ephemerals could not be made: {error}"))
+        let error = error.unwrap_or("timed out".into());
+        RunError::Prepare(format!("{pending} ephemerals could not be created: {error}"))
     })
 }

@@ -44,7 +44,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
     let (writer, servers) = (ctx.connect_clients(1)?, plan.servers.clone());
-    let prefix = format!("{}/vigil-{}", ctx.create_root(writer)?, unique_run_id());
+    let prefix = format!("{}/failover-{}", ctx.create_root(writer)?, unique_run_id());
     let mut watchers: Vec<Watcher> = servers.iter().map(|_| Watcher::default()).collect();
     let first_watcher = ctx.connect_clients(servers.len())?;
     for (index, watcher) in watchers.iter_mut().enumerate() {

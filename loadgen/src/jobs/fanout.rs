@@ -22,7 +22,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let writer = ctx.connect_clients(1)?;
     let key = format!("{}/fanout", ctx.create_root(writer)?);
-    ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "make the key")?;
+    ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "create the key")?;
     measure_fanout(&mut ctx, writer, Request::Watch(&key), |_| Request::Put(&key))
 }
 
@@ -113,7 +113,7 @@ fn set_watches<T: ClientProtocol>(
         _ => Ok(false),
     });
     result.map_err(|error| {
-        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no answer".into())))
+        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no response".into())))
     })
 }
 

@@ -93,6 +93,6 @@ pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, Ru
     if !plan.pids.is_empty() {
         metrics.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.pids.len() as f64));
     }
-    let problems = if failed > 0 { vec![format!("{failed} services were refused")] } else { Vec::new() };
+    let problems = if failed > 0 { vec![format!("{failed} services were rejected")] } else { Vec::new() };
     Ok(JobResult { metrics, latency, problems })
 }

@@ -53,7 +53,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     metrics.insert("ops_per_s".into(), round(renewals as f64 / plan.secs as f64));
     metrics.insert("errors".into(), errors.into());
     let problems = match result {
-        Err(Some(error)) => vec![format!("a client lost its server: {error}")],
+        Err(Some(error)) => vec![format!("a client lost its connection: {error}")],
         _ => Vec::new(),
     };
     Ok(JobResult { metrics, latency, problems })

@@ -174,7 +174,7 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
     metrics.insert("ops_per_s".into(), round(renewals as f64 / plan.secs as f64));
     metrics.insert("errors".into(), errors.into());
     if errors > 0 {
-        problems.push(format!("{errors} renewals had no answer, or came too late"));
+        problems.push(format!("{errors} renewals failed or timed out"));
     }
     Ok(JobResult { metrics, latency, problems })
 }
@@ -191,7 +191,7 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let writer = ctx.connect_clients(2)?;
     let watcher = writer + 1;
     let root = ctx.create_root(writer)?;
-    let (prefix, key) = (format!("{root}/lapse-{}", unique_run_id()), format!("{root}/beside"));
+    let (prefix, key) = (format!("{root}/expiry-{}", unique_run_id()), format!("{root}/background"));
     let first = ctx.connect_clients(plan.conns)?;
     let leases = Leases::grant(&mut ctx, first, EXPIRING_TTL_S)?;
     for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
@@ -201,7 +201,7 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
         };
         leases.request_each(&mut ctx, "leases could not be bound to keys", attach)?;
     }
-    ctx.call(watcher, Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }), "follow the keys")?;
+    ctx.call(watcher, Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }), "watch the keys")?;
 
     let count = plan.clients();
     let due_time = |index: u64| leases.requested_at[index as usize] + EXPIRING_TTL_S * SECOND;
@@ -240,7 +240,7 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     if remaining == 0 {
         metrics.insert("gone_after_due_ms".into(), millis(max_late_ns));
     } else {
-        problems.push(format!("{remaining} keys are left {} s after their leases ran out", TIMEOUT / SECOND));
+        problems.push(format!("{remaining} keys still exist {} s after their leases expired", TIMEOUT / SECOND));
     }
     metrics.insert("first_early_ms".into(), millis(max_early_ns));
     metrics.insert("early".into(), early_count.into());

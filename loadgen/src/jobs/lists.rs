@@ -32,7 +32,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             pool.send(client, Request::Create { key: &key(index as u64), ephemeral: false }, tag);
         };
         let clients = first_client..first_client + plan.conns;
-        ctx.run_batch_with_retries(clients, objects as usize, IN_FLIGHT, create, "objects could not be made")?;
+        ctx.run_batch_with_retries(clients, objects as usize, IN_FLIGHT, create, "objects could not be created")?;
     }
     let stalled_client = ctx.connect_clients(1)?;
     ctx.pool.send(stalled_client, Request::Etcd(EtcdRequest::ListStream(&prefix)), TAG_STALLED);

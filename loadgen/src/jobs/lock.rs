@@ -67,7 +67,7 @@ impl HandoverStats {
         metrics.insert("errors".into(), self.errors.into());
         let mut problems = Vec::new();
         if let Err(Some(error)) = result {
-            problems.push(format!("a contender lost its server: {error}"));
+            problems.push(format!("a contender lost its connection: {error}"));
         }
         if self.handovers == 0 {
             problems.push("the lock was never handed over".into());
@@ -336,8 +336,8 @@ mod tests {
         let mut queue = queue_of_three();
         assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 9), LockAction::Watch);
         assert_eq!(queue.on_event(1, done(TAG_WATCH), 9), LockAction::Wait);
-        assert_eq!(queue.on_event(1, Event::WatchFired, 10), LockAction::Watch, "of its beginning");
-        assert_eq!(queue.on_event(1, Event::WatchFired, 12), LockAction::Wait, "no watch stands");
+        assert_eq!(queue.on_event(1, Event::WatchFired, 10), LockAction::Watch, "the event reports the key's creation");
+        assert_eq!(queue.on_event(1, Event::WatchFired, 12), LockAction::Wait, "no watch is active");
         assert_eq!(queue.on_event(1, done(TAG_WATCH), 12), LockAction::Wait);
         assert_eq!(queue.on_event(1, Event::WatchFired, 13), LockAction::Acquire(1));
     }

@@ -156,7 +156,7 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     metrics.insert("errors".into(), errors.into());
     let mut problems = Vec::new();
     if let Err(Some(error)) = result {
-        problems.push(format!("a client lost its server: {error}"));
+        problems.push(format!("a client lost its connection: {error}"));
     }
     if ok == 0 {
         problems.push("no operation succeeded".into());

@@ -21,13 +21,13 @@ const DEPTH: usize = 32;
 const KEYS: u64 = 10_000;
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
-    let command = plan.restart.as_ref().expect("checked with the plan");
+    let command = plan.restart.as_ref().expect("the plan requires --restart-cmd");
     let fill_plan = Plan { job: None, depth: DEPTH, keys: KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
     let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
     let log_bytes: u64 =
         fill_result.servers.iter().map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes).sum();
     if let Some(command) = &plan.snapshot {
-        fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::Local)?;
+        fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::local)?;
     }
     for &pid in &plan.pids {
         if let Some(pid) = Pid::from_raw(pid as i32) {
@@ -79,7 +79,7 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let mut metrics = Map::new();
     for (name, time) in [("reads_after_ms", first_read_at), ("writes_after_ms", first_write_at)] {
         if time == 0 {
-            problems.push(format!("{name}: nothing within {} s", TIMEOUT / SECOND));
+            problems.push(format!("{name}: no success within {} s", TIMEOUT / SECOND));
         } else {
             metrics.insert(name.into(), millis(time));
         }

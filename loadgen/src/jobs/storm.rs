@@ -16,10 +16,10 @@ const TAG_KEEP_ALIVE: u32 = 1;
 const TIMEOUT: u64 = 60 * SECOND;
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let leader = find_leader(plan.target, &plan.nodes, &plan.access).map_err(RunError::Prepare)?;
+    let leader =
+        find_leader(plan.target, &plan.nodes, &plan.access).map_err(|error| RunError::Prepare(format!("{error:#}")))?;
     let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.pid > 0);
-    let victim =
-        follower.ok_or_else(|| RunError::Prepare("no follower has a pid that could be killed".into()))?.clone();
+    let victim = follower.ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))?.clone();
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
     let first_client = ctx.connect_clients(plan.conns)?;
@@ -29,10 +29,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         (first_client..first_client + plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
     let other_servers: Vec<_> = plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
     if affected == 0 || other_servers.is_empty() {
-        return Err(RunError::Prepare("no client is at that server, or there is no other".into()));
+        return Err(RunError::Prepare("the follower has no clients, or it is the only server".into()));
     }
     let meter = UsageMeter::start(plan, clock);
-    let pid = Pid::from_raw(victim.pid as i32).expect("chosen for having one");
+    let pid = Pid::from_raw(victim.pid as i32).expect("the pid is not 0");
     kill_process(pid, Signal::KILL).map_err(|error| RunError::Local(format!("pid {}: {error}", victim.pid)))?;
     let killed_at = clock.now();
     let (mut latency, mut reconnected, mut lost_sessions, mut redials) = (histogram(), 0usize, 0u64, 0u64);
@@ -64,7 +64,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     match reconnect_times.get((affected * 99).div_ceil(100) - 1) {
         Some(&time) => drop(metrics.insert("back_99_ms".into(), millis(time))),
         None => problems.push(format!(
-            "{} of {affected} clients are not back after {} s",
+            "{} of {affected} clients did not reconnect within {} s",
             affected - reconnected,
             TIMEOUT / SECOND
         )),

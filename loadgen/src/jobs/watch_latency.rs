@@ -20,7 +20,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let clock = ctx.clock;
     let writer = ctx.connect_clients(1)?;
     let key = format!("{}/wake", ctx.create_root(writer)?);
-    ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "make the key")?;
+    ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "create the key")?;
     let first_client = ctx.connect_clients(plan.conns)?;
     (first_client..first_client + plan.conns).for_each(|client| ctx.pool.send(client, Request::Watch(&key), TAG_WATCH));
     let mut pending = plan.conns;
@@ -33,7 +33,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         _ => Ok(false),
     });
     result.map_err(|error| {
-        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no answer".into())))
+        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no response".into())))
     })?;
     ctx.pause(SETTLE_TIME);
 
@@ -81,7 +81,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 }
                 Event::Done { code, .. } => errors += u64::from(code != 0),
                 Event::Disconnected => {
-                    problems.push(format!("a client lost its server: {}", ctx.pool.take_error()));
+                    problems.push(format!("a client lost its connection: {}", ctx.pool.take_error()));
                     break 'window;
                 }
                 _ => {}

@@ -53,7 +53,7 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     let address = line.trim().strip_prefix("listening on ").unwrap_or_default();
     let probe_plan = Plan {
         job: None,
-        servers: vec![plan::resolve(address).map_err(local_error)?],
+        servers: vec![plan::resolve(address).map_err(|error| local_error(format!("{error:#}")))?],
         pids: vec![server.0.id()],
         nodes: Vec::new(),
         fault: None,

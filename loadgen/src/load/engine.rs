@@ -148,7 +148,7 @@ impl<D: Driver> Engine<D> {
 
     fn unresponsive_error(&self) -> ServerError {
         let link = self.links.iter().find(|link| link.state != State::Ready).expect("one is not ready");
-        let reason = "it accepts connections but does not answer".into();
+        let reason = "the server accepts connections but does not respond".into();
         ServerError { server: self.settings.servers[link.server], reason }
     }
 
@@ -263,7 +263,7 @@ impl<D: Driver> Engine<D> {
     fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
         let link = &mut self.links[index];
         let pipe = link.pipe.as_mut().expect("a ready link has a pipe");
-        let tag = link.free_slots.pop().expect("fewer busy than slots");
+        let tag = link.free_slots.pop().expect("the link has a free slot");
         link.slots[tag as usize] = Slot { op, intended_at, sent_at: now, last_sent_at: now, busy: true };
         if link.in_flight == 0 {
             link.oldest_sent_at = now;
@@ -394,7 +394,10 @@ impl<D: Driver> Engine<D> {
             self.recorder.on_rejection(slot.intended_at);
             self.retry_queue.push_back((now + RETRY_PAUSE, index, link.generation, completion.tag));
             let server = self.settings.servers[link.server];
-            self.last_error.get_or_insert_with(|| ServerError { server, reason: format!("it refuses with {code}") });
+            self.last_error.get_or_insert_with(|| ServerError {
+                server,
+                reason: format!("the server rejected a request with code {code}"),
+            });
             return;
         }
         slot.busy = false;
@@ -530,7 +533,7 @@ impl<D: Driver> Engine<D> {
                 State::Ready => link.is_overdue(now, timeout),
             };
             if overdue {
-                self.fail_link(index, now, CODE_TIMEOUT, format!("no answer within {} ms", timeout / MILLI));
+                self.fail_link(index, now, CODE_TIMEOUT, format!("no response within {} ms", timeout / MILLI));
             } else if link.state == State::Ready && link.in_flight == 0 && now - link.last_send > HEARTBEAT_INTERVAL {
                 link.last_send = now;
                 if let Some(pipe) = link.pipe.as_mut() {

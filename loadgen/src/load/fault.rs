@@ -4,6 +4,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::ValueEnum;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
@@ -32,21 +34,21 @@ pub struct FaultReport {
 }
 
 /// Injects the fault and returns a report. Blocks until a paused server has resumed and all restarted servers are serving.
-pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport, String> {
+pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport> {
     let start = Instant::now();
     let mut report = apply_fault(fault, plan)?;
     (report.at_s, report.took_ms) = (at_s, start.elapsed().as_secs_f64() * 1e3);
     Ok(report)
 }
 
-fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport, String> {
+fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     let mut report = FaultReport { what: "command".into(), ..FaultReport::default() };
     if let Some(command) = &fault.command {
         run_shell("--fault-cmd", command, None)?;
         return Ok(report);
     }
-    let fault_kind = fault.harm.expect("a fault is a harm or a command");
-    report.what = format!("{fault_kind:?}").to_lowercase();
+    let fault_kind = fault.kind.expect("a fault has a kind or a command");
+    report.what = fault_kind.to_possible_value().expect("no variant is skipped").get_name().into();
     let leader = find_leader(plan.target, &plan.nodes, &plan.access)?;
     let followers = plan.nodes.iter().filter(|node| node.id != leader.id);
     let start = Instant::now();
@@ -57,20 +59,20 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport, String> {
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
             send_signal(&leader, Signal::CONT)?;
         }
-        FaultKind::Roll => {
+        FaultKind::RollingRestart => {
             for node in followers.chain([&leader]) {
                 send_signal(node, Signal::TERM)?;
                 restart_node(plan, node)?;
             }
         }
-        FaultKind::Each => {
+        FaultKind::RollingKill => {
             for node in followers.chain([&leader]) {
                 send_signal(node, Signal::KILL)?;
                 restart_node(plan, node)?;
             }
         }
-        FaultKind::Away => {
-            let node = followers.into_iter().next().ok_or("there is no follower")?;
+        FaultKind::FollowerOutage => {
+            let node = followers.into_iter().next().context("there is no follower")?;
             send_signal(node, Signal::KILL)?;
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
             report.in_sync_ms = Some(measure_catch_up(plan, node)?);
@@ -85,27 +87,25 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport, String> {
 }
 
 /// Runs a shell command with `$LOADGEN_NODE` set to `node`. `flag` identifies the command in error messages.
-pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<(), String> {
+pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdout(Stdio::null());
     if let Some(node) = node {
         shell.env("LOADGEN_NODE", node.to_string());
     }
-    match shell.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{flag} ended with {status}")),
-        Err(error) => Err(format!("{flag}: {error}")),
-    }
+    let status = shell.status().with_context(|| format!("cannot run {flag}"))?;
+    ensure!(status.success(), "{flag} ended with {status}");
+    Ok(())
 }
 
-fn send_signal(node: &Node, signal: Signal) -> Result<(), String> {
-    let pid = Pid::from_raw(node.pid as i32).ok_or("a pid of 0")?;
-    kill_process(pid, signal).map_err(|error| format!("pid {}: {error}", node.pid))
+fn send_signal(node: &Node, signal: Signal) -> Result<()> {
+    let pid = Pid::from_raw(node.pid as i32).context("the cluster file has no pid for this node")?;
+    kill_process(pid, signal).with_context(|| format!("cannot signal process {}", node.pid))
 }
 
 /// Waits for a node's process to exit, restarts the node, and waits until it serves reads.
-fn restart_node(plan: &Plan, node: &Node) -> Result<(), String> {
-    let command = plan.restart.as_deref().ok_or("--restart-cmd is missing")?;
+fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
+    let command = plan.restart.as_deref().context("--restart-cmd is missing")?;
     let deadline = Instant::now() + RESTART_TIMEOUT;
     // A zombie counts as exited, because it has released its ports and files.
     let is_running = || {
@@ -122,14 +122,14 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<(), String> {
         }
         thread::sleep(Duration::from_millis(20));
     }
-    Err(format!("node {} does not answer within {} s", node.id, RESTART_TIMEOUT.as_secs()))
+    Err(anyhow!("node {} did not respond within {} s", node.id, RESTART_TIMEOUT.as_secs()))
 }
 
 /// Writes a marker key through another node, restarts `node`, and waits until `node` has the key. Returns the elapsed
 /// milliseconds.
-fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64, String> {
-    let command = plan.restart.clone().ok_or("--restart-cmd is missing")?;
-    let other = plan.nodes.iter().find(|other| other.id != node.id).ok_or("there is one server only")?;
+fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
+    let command = plan.restart.clone().context("--restart-cmd is missing")?;
+    let other = plan.nodes.iter().find(|other| other.id != node.id).context("the cluster has only one server")?;
     let start = Instant::now();
     // A value that no earlier run can have written.
     let stamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_nanos() as u64);
@@ -137,17 +137,17 @@ fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64, String> {
     let other_plan = probe::probe_plan(plan, other.address, ReadMode::Local);
     probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
     probe::run_op(&other_plan, marker)
-        .ok_or("cannot write the key that is used to check whether a node has caught up")?;
+        .context("cannot write the key that is used to check whether a node has caught up")?;
     let id = node.id;
     let restart_thread = thread::spawn(move || run_shell("--restart-cmd", &command, Some(id)));
     let node_plan = probe::probe_plan(plan, node.address, ReadMode::Local);
     let read_marker = Op { kind: OpKind::Read, ..marker };
     while start.elapsed() < RESTART_TIMEOUT {
         if probe::run_op(&node_plan, read_marker) == Some(marker.stamp) {
-            restart_thread.join().map_err(|_| "the thread of --restart-cmd died")??;
+            restart_thread.join().map_err(|_| anyhow!("the thread of --restart-cmd panicked"))??;
             return Ok(start.elapsed().as_secs_f64() * 1e3);
         }
         thread::sleep(Duration::from_millis(5));
     }
-    Err(format!("node {} has not caught up within {} s", node.id, RESTART_TIMEOUT.as_secs()))
+    Err(anyhow!("node {} has not caught up within {} s", node.id, RESTART_TIMEOUT.as_secs()))
 }

@@ -18,7 +18,7 @@ impl PackedHistograms {
         let pack = |histogram: &Histogram<u64>| {
             let mut bytes = Vec::new();
             if !histogram.is_empty() {
-                V2Serializer::new().serialize(histogram, &mut bytes).expect("a vector takes all bytes");
+                V2Serializer::new().serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
             }
             bytes
         };

@@ -254,7 +254,7 @@ impl<T: ClientProtocol> ClientPool<T> {
     }
 
     pub fn take_error(&mut self) -> String {
-        self.last_error.take().unwrap_or_else(|| "no answer".into())
+        self.last_error.take().unwrap_or_else(|| "no response".into())
     }
 
     /// Sends a request, or drops it if the client is not connected.

@@ -80,11 +80,10 @@ fn run_op_with<D: Driver>(plan: &Plan, op: Op) -> Option<u64> {
 
 /// Registers ten instances of the service that the DNS workload queries, each on its own node.
 pub fn register_instances(plan: &Plan) -> Result<(), RunError> {
-    let prepare_error = |reason: &str| {
-        RunError::Prepare(format!("{reason}; pass --no-preload if the service {} is there", plan.prefix))
-    };
+    let prepare_error =
+        |reason: &str| RunError::Prepare(format!("{reason}; pass --no-preload if the service {} exists", plan.prefix));
     let agent = plan.nodes.iter().find_map(|node| node.agent);
-    let agent = agent.ok_or_else(|| prepare_error("a --cluster that names its Consul agents is needed"))?;
+    let agent = agent.ok_or_else(|| prepare_error("the --cluster file must list the Consul agents"))?;
     for index in 0..10 {
         let service = json!({ "Service": plan.prefix, "Port": 8000 + index });
         let node = format!("{}-{index}", plan.prefix);
@@ -95,8 +94,8 @@ pub fn register_instances(plan: &Plan) -> Result<(), RunError> {
         );
         let response = exchange(agent, request.as_bytes(), &plan.access).unwrap_or_default();
         if response.split(' ').nth(1) != Some("200") {
-            let last_line = response.lines().last().unwrap_or("no answer");
-            return Err(prepare_error(&format!("{agent} registers no instance: {last_line}")));
+            let last_line = response.lines().last().unwrap_or("no response");
+            return Err(prepare_error(&format!("{agent} did not register an instance: {last_line}")));
         }
     }
     Ok(())

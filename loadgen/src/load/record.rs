@@ -141,7 +141,7 @@ impl SerializedStats {
         let to_hex = |histogram: &Histogram<u64>| {
             let mut bytes = Vec::new();
             if !histogram.is_empty() {
-                V2Serializer::new().serialize(histogram, &mut bytes).expect("a vector takes all bytes");
+                V2Serializer::new().serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
             }
             hex::encode(bytes)
         };
@@ -217,7 +217,7 @@ impl GapTracker {
     }
 
     pub fn recorded_gaps(&self) -> Vec<(u64, u64)> {
-        let mut sorted = self.gaps.as_ref().map(|gaps| gaps.lock().expect("no thread panics with it").clone());
+        let mut sorted = self.gaps.as_ref().map(|gaps| gaps.lock().expect("not poisoned").clone());
         sorted.iter_mut().for_each(|sorted| sorted.sort_unstable());
         sorted.unwrap_or_default()
     }
@@ -231,7 +231,7 @@ impl GapTracker {
             && previous > 0
             && now > previous + GapTracker::RECORDED_MIN
         {
-            gaps.lock().expect("no thread panics with it").push((previous, now));
+            gaps.lock().expect("not poisoned").push((previous, now));
         }
         if previous > 0 && now > previous && self.longest.fetch_max(now - previous, Ordering::Relaxed) < now - previous
         {

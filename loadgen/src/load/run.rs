@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Barrier, Mutex, OnceLock};
 use std::thread;
 
+use anyhow::{Result, anyhow};
 use serde::{Deserialize, Serialize};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -41,6 +42,10 @@ pub enum RunError {
 }
 
 impl RunError {
+    pub fn local(error: anyhow::Error) -> RunError {
+        RunError::Local(format!("{error:#}"))
+    }
+
     pub fn into_message(self) -> String {
         match self {
             RunError::Connect(message) | RunError::Prepare(message) | RunError::Local(message) => message,
@@ -51,8 +56,10 @@ impl RunError {
 impl From<RunError> for Failure {
     fn from(error: RunError) -> Failure {
         match error {
-            RunError::Connect(message) | RunError::Prepare(message) => Failure::new(Exit::CannotConnect, message),
-            RunError::Local(message) => Failure::new(Exit::Partial, message),
+            RunError::Connect(message) | RunError::Prepare(message) => {
+                Failure { exit: Exit::CannotConnect, error: anyhow!(message) }
+            }
+            RunError::Local(message) => Failure { exit: Exit::Partial, error: anyhow!(message) },
         }
     }
 }
@@ -106,7 +113,7 @@ pub struct Measurement {
     /// The per-second breakdown of `machine`.
     pub machine_series: Vec<MachineStats>,
     /// The fault that was injected, or why that failed.
-    pub fault: Option<Result<fault::FaultReport, String>>,
+    pub fault: Option<Result<fault::FaultReport>>,
     /// The watchers' statistics, if the plan has watchers.
     pub watcher_stats: Option<WatcherStats>,
     pub ceiling: Option<Ceiling>,
@@ -166,13 +173,13 @@ impl Shared {
 
     fn record_error(&self, result: Result<(), RunError>) {
         if let Err(error) = result {
-            self.error.lock().expect("no thread panics with it").get_or_insert(error);
+            self.error.lock().expect("not poisoned").get_or_insert(error);
             self.failed.store(true, Ordering::SeqCst);
         }
     }
 
     pub fn add_note(&self, note: String) {
-        self.notes.lock().expect("no thread panics with it").push(note);
+        self.notes.lock().expect("not poisoned").push(note);
     }
 }
 
@@ -182,7 +189,7 @@ pub trait RunObserver {
 }
 
 /// Restricts `plan.servers` to the leader or to the followers, if the plan requests that.
-pub fn choose_servers(mut plan: Plan) -> Result<Plan, String> {
+pub fn choose_servers(mut plan: Plan) -> Result<Plan> {
     if plan.spread != ServerSelection::All && plan.servers.len() > 1 {
         plan.nodes = plan.all_nodes();
         let leader = find_leader(plan.target, &plan.nodes, &plan.access)?.address;
@@ -227,7 +234,7 @@ fn run_with<D: Driver>(
         .collect();
     let processes = match plan.procs {
         1 => None,
-        _ => Some(ProcessPool::spawn(plan, history, clock).map_err(RunError::Local)?),
+        _ => Some(ProcessPool::spawn(plan, history, clock).map_err(RunError::local)?),
     };
     let shared = Shared::new(1 + if processes.is_some() { plan.procs } else { plan.threads }, stop_flag());
     thread::scope(|scope| {
@@ -248,8 +255,8 @@ fn run_with<D: Driver>(
         measurement.map(|measurement| Measurement { history: history_parts.clone(), ..measurement })
     })
     .ok_or_else(|| {
-        let error = shared.error.lock().expect("no thread panics with it").take();
-        error.unwrap_or_else(|| RunError::Local("a thread ended early".into()))
+        let error = shared.error.lock().expect("not poisoned").take();
+        error.unwrap_or_else(|| RunError::Local("a load thread ended early".into()))
     })
 }
 
@@ -349,14 +356,14 @@ fn coordinate(
     let now = clock.now();
     if is_stopped() && now < end {
         if now < start + MILLI {
-            let error = RunError::Local("it was ended before anything was measured".into());
-            shared.error.lock().expect("no thread panics with it").get_or_insert(error);
+            let error = RunError::Local("the run was interrupted before anything was measured".into());
+            shared.error.lock().expect("not poisoned").get_or_insert(error);
             return None;
         }
         if let Some(watchers) = &watchers {
             watchers.set_window(start, now);
         }
-        shared.add_note(format!("it was ended after {:.1} of {} s", (now - start) as f64 / 1e9, plan.secs));
+        shared.add_note(format!("the run was interrupted after {:.1} of {} s", (now - start) as f64 / 1e9, plan.secs));
         if let Some(processes) = processes {
             processes.interrupt();
         }
@@ -372,12 +379,12 @@ fn coordinate(
         processes.map_or((gap_tracker.longest(), gap_tracker.longest_start()), ProcessPool::longest_gap);
     let watcher_stats = watchers.map(WatcherPool::stop);
     if let Some(message) = watcher_stats.as_ref().and_then(|watcher_stats| watcher_stats.error.as_ref()) {
-        shared.add_note(format!("a watcher was lost: {message}"));
+        shared.add_note(format!("a watcher failed: {message}"));
     }
-    if let Some(error) = shared.error.lock().expect("no thread panics with it").take() {
+    if let Some(error) = shared.error.lock().expect("not poisoned").take() {
         shared.add_note(format!("a load thread failed: {}", error.into_message()));
     }
-    let notes = std::mem::take(&mut *shared.notes.lock().expect("no thread panics with it"));
+    let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
     let servers = plan.pids.iter().zip(before).zip(last_usage);
     Some(Measurement {
         secs: (end - start) as f64 / 1e9,
@@ -393,11 +400,12 @@ fn coordinate(
         client_cpu_us,
         machine,
         machine_series,
-        fault: fault.map(|thread| thread.join().unwrap_or_else(|_| Err("the fault's thread died".into()))),
+        fault: fault
+            .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))),
         watcher_stats,
         ceiling: None,
         history: Vec::new(),
-        last_error: shared.last_error.lock().expect("no thread panics with it").take(),
+        last_error: shared.last_error.lock().expect("not poisoned").take(),
         notes,
     })
 }

@@ -113,7 +113,7 @@ impl OpGenerator {
                 let key = self.picker.pick(false, &mut self.rng);
                 return Op { kind: OpKind::Scan, key, stamp: 1 + self.rng.below(SCAN_MAX) };
             }
-            WriteKind::Update | WriteKind::Rmw | WriteKind::Guard => self.picker.pick(!is_read, &mut self.rng),
+            WriteKind::Update | WriteKind::Rmw | WriteKind::CompareAndSwap => self.picker.pick(!is_read, &mut self.rng),
         };
         if is_read {
             Op { kind: OpKind::Read, key, stamp: 0 }
@@ -122,7 +122,7 @@ impl OpGenerator {
                 WriteKind::Update => OpKind::Write,
                 WriteKind::Insert | WriteKind::ScanInsert => OpKind::Create,
                 WriteKind::Rmw => OpKind::Rmw,
-                WriteKind::Guard => OpKind::CompareAndSwap,
+                WriteKind::CompareAndSwap => OpKind::CompareAndSwap,
             };
             Op { kind, key, stamp: self.stamps.next() }
         }

@@ -11,6 +11,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, Scope};
 
+use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,7 @@ struct ChildConfig {
     names: Vec<(String, SocketAddr)>,
     history: Option<PathBuf>,
     /// The index of this process.
-    part: usize,
+    index: usize,
     /// The machine's monotonic time at which the parent's clock was zero.
     epoch: u64,
 }
@@ -46,7 +47,7 @@ struct ChildConfig {
 /// The parent's commands after the initial `ChildConfig`, one per line.
 #[derive(Serialize, Deserialize)]
 enum ParentMessage {
-    GoOn,
+    Continue,
     Begin { origin: u64 },
 }
 
@@ -55,8 +56,8 @@ enum ParentMessage {
 enum ChildMessage {
     StepDone,
     Failed(RunError),
-    Tick { from: u64, tally: SerializedStats },
-    Ended { gaps: Vec<(u64, u64)>, trouble: Option<RunError>, last_trouble: Option<String>, notes: Vec<String> },
+    Tick { start: u64, stats: SerializedStats },
+    Ended { gaps: Vec<(u64, u64)>, error: Option<RunError>, last_error: Option<String>, notes: Vec<String> },
 }
 
 type ChildOutput = BufReader<std::process::ChildStdout>;
@@ -70,28 +71,27 @@ pub struct ProcessPool {
 }
 
 impl ProcessPool {
-    pub fn spawn(plan: &Plan, history: Option<&PathBuf>, clock: Clock) -> Result<ProcessPool, String> {
-        let program =
-            std::env::current_exe().map_err(|error| format!("cannot find the loadgen executable: {error}"))?;
+    pub fn spawn(plan: &Plan, history: Option<&PathBuf>, clock: Clock) -> Result<ProcessPool> {
+        let program = std::env::current_exe().context("cannot find the loadgen executable")?;
         let mut children = Vec::new();
         for index in 0..plan.procs {
             let mut child = Command::new(&program)
-                .arg("part")
+                .arg("worker")
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
-                .map_err(|error| format!("{}: {error}", program.display()))?;
+                .with_context(|| format!("cannot start {}", program.display()))?;
             let config = ChildConfig {
                 plan: plan.clone(),
                 credentials: plan.credentials.clone(),
                 names: plan.names.clone(),
                 history: history.cloned(),
-                part: index,
+                index,
                 epoch: clock.epoch(),
             };
             let mut input = child.stdin.take().expect("piped");
             let output = BufReader::new(child.stdout.take().expect("piped"));
-            send_message(&mut input, &config).map_err(|error| format!("worker process: {error}"))?;
+            send_message(&mut input, &config).context("cannot send the plan to a worker process")?;
             children.push((child, input, output));
         }
         let pids = children.iter().map(|(child, ..)| Pid::from_child(child)).collect();
@@ -105,7 +105,7 @@ impl ProcessPool {
         shared: &'env Shared,
         tick_tx: &Sender<Tick>,
     ) {
-        for (child, input, lines) in self.children.lock().expect("no thread panics with it").drain(..) {
+        for (child, input, lines) in self.children.lock().expect("not poisoned").drain(..) {
             let tick_tx = tick_tx.clone();
             scope.spawn(move || self.proxy_child(child, input, lines, shared, tick_tx));
         }
@@ -119,7 +119,7 @@ impl ProcessPool {
         shared: &Shared,
         tick_tx: Sender<Tick>,
     ) {
-        let child_died = || RunError::Local("a process of this run has died".into());
+        let child_died = || RunError::Local("a worker process died".into());
         for _ in 0..SETUP_STEPS {
             let step = match receive_message(&mut lines) {
                 Some(ChildMessage::StepDone) => Ok(()),
@@ -127,7 +127,7 @@ impl ProcessPool {
                 _ => Err(child_died()),
             };
             let should_continue = shared.finish_step(step);
-            if !should_continue || send_message(&mut input, &ParentMessage::GoOn).is_err() {
+            if !should_continue || send_message(&mut input, &ParentMessage::Continue).is_err() {
                 let _ = (child.kill(), child.wait());
                 return;
             }
@@ -136,22 +136,22 @@ impl ProcessPool {
         let _ = send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
         loop {
             match receive_message(&mut lines) {
-                Some(ChildMessage::Tick { from, tally: stats }) => {
-                    let _ = tick_tx.send(Tick { start: from, stats: Box::new(stats.to_stats()) });
+                Some(ChildMessage::Tick { start, stats }) => {
+                    let _ = tick_tx.send(Tick { start, stats: Box::new(stats.to_stats()) });
                 }
-                Some(ChildMessage::Ended { gaps, trouble: error, last_trouble: last_error, notes }) => {
-                    self.gaps.lock().expect("no thread panics with it").push(gaps);
+                Some(ChildMessage::Ended { gaps, error, last_error, notes }) => {
+                    self.gaps.lock().expect("not poisoned").push(gaps);
                     if let Some(error) = error {
                         shared.add_note(error.into_message());
                     }
                     if last_error.is_some() {
-                        *shared.last_error.lock().expect("no thread panics with it") = last_error;
+                        *shared.last_error.lock().expect("not poisoned") = last_error;
                     }
                     notes.into_iter().for_each(|note| shared.add_note(note));
                     break;
                 }
                 _ => {
-                    shared.add_note("a process of this run has died; its share is missing".into());
+                    shared.add_note("a worker process died; its measurements are missing".into());
                     break;
                 }
             }
@@ -173,7 +173,7 @@ impl ProcessPool {
 
     /// Kills all children after the run has failed.
     pub fn kill_all(&self) {
-        for (mut child, ..) in self.children.lock().expect("no thread panics with it").drain(..) {
+        for (mut child, ..) in self.children.lock().expect("not poisoned").drain(..) {
             let _ = (child.kill(), child.wait());
         }
     }
@@ -185,7 +185,7 @@ impl ProcessPool {
     }
 
     pub fn gaps(&self) -> Vec<(u64, u64)> {
-        let per_child = self.gaps.lock().expect("no thread panics with it");
+        let per_child = self.gaps.lock().expect("not poisoned");
         let mut common = per_child.first().cloned().unwrap_or_default();
         for right in per_child.iter().skip(1) {
             common = intersect(&common, right);
@@ -220,11 +220,11 @@ fn receive_message<T: for<'a> Deserialize<'a>>(reader: &mut impl BufRead) -> Opt
     serde_json::from_str(&line).ok()
 }
 
-/// The entry point of a child process (`loadgen part`).
-pub fn run_child() -> Result<(), String> {
+/// The entry point of a child process (`loadgen worker`).
+pub fn run_child() -> Result<()> {
     let mut input = io::stdin().lock();
     let mut config: ChildConfig =
-        receive_message(&mut input).ok_or("this is for processes that `loadgen run --procs` starts")?;
+        receive_message(&mut input).context("this command is internal; use `loadgen run --procs`")?;
     config.plan.access = SecurityConfig::load(&config.credentials, config.plan.target, &config.names)?;
     match config.plan.target {
         Protocol::Zk => run_child_with::<ZkDriver>(&config, &mut input),
@@ -244,7 +244,7 @@ fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
     let (tick_tx, ticks) = channel();
     thread::scope(|scope| {
         for index in 0..plan.threads {
-            let thread = config.part * plan.threads + index;
+            let thread = config.index * plan.threads + index;
             let (gap_tracker, tick_tx, shared) = (gap_tracker.clone(), tick_tx.clone(), &shared);
             scope.spawn(move || {
                 run_worker::<D>(plan, config.history.as_ref(), clock, thread, gap_tracker, tick_tx, shared)
@@ -252,10 +252,10 @@ fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
         }
         drop(tick_tx);
         let mut out = io::stdout();
-        let parent_died = || RunError::Local("the parent is gone".into());
+        let parent_died = || RunError::Local("the parent process has exited".into());
         for _ in 0..SETUP_STEPS {
             let should_continue = shared.finish_step_with(Ok(()), |all_ok| {
-                let error = shared.error.lock().expect("no thread panics with it").take();
+                let error = shared.error.lock().expect("not poisoned").take();
                 let message = if all_ok {
                     ChildMessage::StepDone
                 } else {
@@ -263,7 +263,7 @@ fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
                 };
                 send_message(&mut out, &message).map_err(|_| parent_died())?;
                 match receive_message(input) {
-                    Some(ParentMessage::GoOn) if all_ok => Ok(()),
+                    Some(ParentMessage::Continue) if all_ok => Ok(()),
                     _ => Err(parent_died()),
                 }
             });
@@ -278,16 +278,16 @@ fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
         while let Ok(tick) = ticks.recv() {
             let _ = send_message(
                 &mut out,
-                &ChildMessage::Tick { from: tick.start, tally: SerializedStats::from_stats(&tick.stats) },
+                &ChildMessage::Tick { start: tick.start, stats: SerializedStats::from_stats(&tick.stats) },
             );
         }
         gap_tracker.on_write((origin + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
-        let take = |slot: &Mutex<Option<String>>| slot.lock().expect("no thread panics with it").take();
+        let take = |slot: &Mutex<Option<String>>| slot.lock().expect("not poisoned").take();
         let final_message = ChildMessage::Ended {
             gaps: gap_tracker.recorded_gaps(),
-            trouble: shared.error.lock().expect("no thread panics with it").take(),
-            last_trouble: take(&shared.last_error),
-            notes: std::mem::take(&mut *shared.notes.lock().expect("no thread panics with it")),
+            error: shared.error.lock().expect("not poisoned").take(),
+            last_error: take(&shared.last_error),
+            notes: std::mem::take(&mut *shared.notes.lock().expect("not poisoned")),
         };
         let _ = send_message(&mut out, &final_message);
     });
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_overall_gap_is_the_overlap_of_the_gaps_of_all_parts() {
+    fn the_overall_gap_is_the_overlap_of_the_gaps_of_all_processes() {
         let left = [(0, 10), (20, 30), (50, 90)];
         let right = [(5, 25), (40, 60), (70, 71), (85, 100)];
         assert_eq!(intersect(&left, &right), [(5, 10), (20, 25), (50, 60), (70, 71), (85, 90)]);

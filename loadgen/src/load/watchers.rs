@@ -62,7 +62,7 @@ impl WatcherPool {
                 WatcherStats::default()
             }
         });
-        let thread_died = |_| Err(RunError::Local("the watchers' thread died".into()));
+        let thread_died = |_| Err(RunError::Local("the watchers' thread panicked".into()));
         ready_rx.recv().unwrap_or_else(thread_died).map(|()| WatcherPool { window, thread })
     }
 
@@ -75,7 +75,7 @@ impl WatcherPool {
     /// Disconnects all watchers, and returns what they received.
     pub fn stop(self) -> WatcherStats {
         self.window.is_over.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap_or_else(|_| WatcherStats { events: 0, error: Some("their thread died".into()) })
+        self.thread.join().unwrap_or_else(|_| WatcherStats { events: 0, error: Some("the thread panicked".into()) })
     }
 }
 
@@ -99,7 +99,7 @@ fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<Clie
             }
         }
         if clock.now() >= deadline {
-            return Err(RunError::Prepare(format!("{pending} watchers wait for their watch")));
+            return Err(RunError::Prepare(format!("{pending} watches were not established in time")));
         }
     }
     Ok(pool)

@@ -58,12 +58,12 @@ impl<D: Driver> Worker<'_, D> {
         }
         let result = self.measure();
         if let Err(error) = result {
-            self.shared.error.lock().expect("no thread panics with it").get_or_insert(error);
+            self.shared.error.lock().expect("not poisoned").get_or_insert(error);
         }
     }
 
     fn engine(&mut self) -> &mut Engine<D> {
-        self.engine.as_mut().expect("made by `connect`, the first step")
+        self.engine.as_mut().expect("`connect` has created the engine")
     }
 
     fn connect(&mut self, recorder: Recorder) -> Result<(), RunError> {
@@ -131,7 +131,7 @@ impl<D: Driver> Worker<'_, D> {
                 }
             }
             if let Some(op) = source.0.next() {
-                let error = engine.last_error().unwrap_or("no answer".into());
+                let error = engine.last_error().unwrap_or("no response".into());
                 return Err(RunError::Prepare(format!("key {} could not be prepared; {error}", op.key)));
             }
             drop(source);
@@ -143,9 +143,9 @@ impl<D: Driver> Worker<'_, D> {
             };
             if let Verdict::Failed(code) = first_failure.verdict {
                 return Err(RunError::Prepare(format!(
-                    "the server refuses to {} with {}",
+                    "cannot {}: the server responded with {}",
                     match first_failure.op.kind {
-                        OpKind::CreateRoot => "make the directory of the keys".into(),
+                        OpKind::CreateRoot => "create the parent of the keys".into(),
                         OpKind::VerifyRead => format!("read key {}", first_failure.op.key),
                         _ => format!("write key {}", first_failure.op.key),
                     },
@@ -154,8 +154,8 @@ impl<D: Driver> Worker<'_, D> {
             }
             ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }
-        let error = self.engine().last_error().unwrap_or("no answer".into());
-        Err(RunError::Prepare(format!("keys could not be made in {PREPARE_ATTEMPTS} attempts; last: {error}")))
+        let error = self.engine().last_error().unwrap_or("no response".into());
+        Err(RunError::Prepare(format!("keys could not be created in {PREPARE_ATTEMPTS} attempts; last: {error}")))
     }
 
     fn measure(&mut self) -> Result<(), RunError> {
@@ -189,7 +189,7 @@ impl<D: Driver> Worker<'_, D> {
         let records_history = self.spec.records_history;
         self.engine().recorder.end();
         if let Some(error) = self.engine().last_error() {
-            *self.shared.last_error.lock().expect("no thread panics with it") = Some(error);
+            *self.shared.last_error.lock().expect("not poisoned") = Some(error);
         }
         // Report these failures only as notes, because the measurements remain valid even if the history is incomplete.
         if records_history && let Err(error) = self.read_all() {

@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
@@ -114,9 +115,9 @@ impl LoadSpec {
     }
 }
 
-pub fn find(name: &str) -> Result<WorkloadKind, String> {
+pub fn find(name: &str) -> Result<WorkloadKind> {
     let workload = WORKLOADS.iter().find(|workload| workload.name == name);
-    Ok(workload.ok_or_else(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))?.kind)
+    Ok(workload.with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))?.kind)
 }
 
 pub fn description(name: &str) -> Option<&'static str> {
@@ -140,15 +141,12 @@ pub fn list() -> String {
         };
         let _ = match workload.kind {
             WorkloadKind::Job(_, clients) => {
-                writeln!(text, "    {clients} clients unless --clients says otherwise")
+                writeln!(text, "    {clients} clients by default (--clients)")
             }
             WorkloadKind::LoadSpec(load) if load.writes == WriteKind::Insert && load.reads == Some(0.0) => {
                 let small_load = load.scaled(Scale::Small);
                 let (small, full, depth) = (small_load.conns, load.conns, load.depth);
-                writeln!(
-                    text,
-                    "    small: {small} connections x {depth}; full: {full}; keys as they come, new in every run"
-                )
+                writeln!(text, "    small: {small} connections x {depth}; full: {full}; every write creates a new key")
             }
             WorkloadKind::LoadSpec(load) if load.unscaled => {
                 writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
@@ -171,14 +169,14 @@ mod tests {
         for (index, workload) in WORKLOADS.iter().enumerate() {
             assert!(WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
         }
-        let small = |name: &str| match find(name).expect("replayed") {
+        let small = |name: &str| match find(name).expect("it is in the catalogue") {
             WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
             other => panic!("{other:?}"),
         };
         let ratio = small("zk10-ratio");
         assert_eq!((ratio.conns, ratio.depth, ratio.keys), (25, 100, 1000));
         assert_eq!((small("etcd-put-1").conns, small("failover-kill").conns), (1, 9));
-        assert!(find("nothing").unwrap_err().contains("no workload"));
+        assert!(find("nothing").unwrap_err().to_string().contains("no workload"));
         let text = list();
         assert!(text.contains("    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"));
         assert!(text.contains("discover\n"));

@@ -52,13 +52,13 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     let utilization = client_utilization(plan, measurement);
     if utilization > CLIENT_UTILIZATION_MAX && !plan.is_open_loop() {
         problems.invalid.push(format!(
-            "the client was the limit: it used {:.0} % of {}; add --threads",
+            "the client was the bottleneck: it used {:.0} % of {}; add --threads",
             utilization * 100.0,
             if plan.total_threads() == 1 { "its core".into() } else { format!("its {} cores", plan.total_threads()) }
         ));
     }
     if let Some(Err(reason)) = &measurement.fault {
-        problems.partial.push(format!("the fault was not injected: {reason}"));
+        problems.partial.push(format!("the fault was not injected: {reason:#}"));
     }
     if measurement.total.ok() == 0 {
         problems.partial.push("no operation succeeded".into());
@@ -66,7 +66,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
         problems.partial.push("nothing succeeded in the last second".into());
     }
     if let (Some(reason), Some(error)) = (problems.partial.last_mut(), &measurement.last_error) {
-        reason.push_str(&format!("; last trouble: {error}"));
+        reason.push_str(&format!("; last error: {error}"));
     }
     problems.partial.extend(measurement.notes.iter().cloned());
     problems.shortfalls = rate_shortfalls(plan, measurement);
@@ -86,7 +86,7 @@ fn rate_shortfalls(plan: &Plan, measurement: &Measurement) -> Vec<String> {
         let tolerance = if plan.poisson { 4.0 * (rate / secs).sqrt() } else { 0.0 };
         (achieved < min_sustained_rate(rate, secs, TAIL_MARGIN) - tolerance).then(|| {
             format!(
-                "{achieved:.0} of {rate:.0} operations a second were done; the rest waits, so latencies grow with --secs"
+                "{achieved:.0} of {rate:.0} operations per second completed; the rest are queued, so latencies grow with --secs"
             )
         })
     };
@@ -124,7 +124,7 @@ fn client_utilization(plan: &Plan, measurement: &Measurement) -> f64 {
 pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> Value {
     let total = &measurement.total;
     // Omit the servers' CPU time if the fault restarts servers, because the usage of their new processes is unknown.
-    let no_restarts = !plan.fault.as_ref().and_then(|fault| fault.harm).is_some_and(FaultKind::needs_restart);
+    let no_restarts = !plan.fault.as_ref().and_then(|fault| fault.kind).is_some_and(FaultKind::needs_restart);
     let server_cpu: Option<u64> = (no_restarts && !measurement.servers.is_empty())
         .then(|| measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum());
     let problems = find_problems(plan, measurement);
@@ -159,7 +159,7 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     let ops = total.ok() * plan.batch as u64;
     let per_op = |bytes: u64| if ops == 0 { Value::Null } else { round(bytes as f64 / ops as f64) };
     let sum_usage =
-        |compute: fn(&Usage) -> u64| measurement.servers.iter().map(|(_, _, after)| compute(after)).sum::<u64>();
+        |field: fn(&Usage) -> u64| measurement.servers.iter().map(|(_, _, after)| field(after)).sum::<u64>();
     let before: u64 = measurement.servers.iter().map(|(_, before, _)| before.disk_write_bytes).sum();
     object.insert("wire_bytes_per_op".into(), per_op(total.bytes_in + total.bytes_out));
     if !measurement.servers.is_empty() {
@@ -179,17 +179,17 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     object.insert("client_bound".into(), json!(is_client_bound(plan, measurement)));
     if let Some(Ok(fault)) = &measurement.fault {
         let fault_start = fault.at_s as u64;
-        let compute = |is_selected: &dyn Fn(u64) -> bool| {
+        let p999_us = |is_selected: &dyn Fn(u64) -> bool| {
             let seconds =
                 measurement.histograms.iter().filter(|(second, _)| is_selected(*second)).map(|(_, packed)| packed);
             let latency = results::merged_latency(seconds);
             if latency.is_empty() { Value::Null } else { round(latency.value_at_quantile(0.999) as f64 / 1e3) }
         };
-        object.insert("p999_before_us".into(), compute(&|second| second < fault_start));
-        object.insert("p999_after_us".into(), compute(&|second| second >= fault_start));
+        object.insert("p999_before_us".into(), p999_us(&|second| second < fault_start));
+        object.insert("p999_after_us".into(), p999_us(&|second| second >= fault_start));
         // Allows one more second for the delayed operations to finish.
         let fault_end = (fault.at_s + fault.took_ms / 1e3) as u64 + 1;
-        object.insert("p999_during_us".into(), compute(&|second| (fault_start..=fault_end).contains(&second)));
+        object.insert("p999_during_us".into(), p999_us(&|second| (fault_start..=fault_end).contains(&second)));
         let unavailable = measurement.write_gaps.iter().map(|(from, to)| to - from);
         let unavailable: u64 = unavailable.filter(|gap| *gap > UNAVAILABLE_THRESHOLD).sum();
         object.insert("unavailable_ms".into(), round(unavailable as f64 / MILLI as f64));
@@ -357,7 +357,7 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     let _ = writeln!(
         text,
         "{:<6} {:>12} {:>10} {:>10} {:>10} {:>10} {:>10} {:>8}",
-        "", "ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "service99", "errors"
+        "", "ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "svc p99 us", "errors"
     );
     for (name, row) in [("all", &json), ("read", &json["read"]), ("write", &json["write"])] {
         if row["samples"] == 0 && name != "all" {
@@ -408,7 +408,7 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
         let _ = writeln!(text, "errors: {}", items.join(", "));
     }
     if measurement.total.rejected > 0 {
-        let _ = writeln!(text, "refused for lack of a leader, and retried: {}", measurement.total.rejected);
+        let _ = writeln!(text, "rejected for lack of a leader, and retried: {}", measurement.total.rejected);
     }
     if let (Some(ceiling), Some(client_bound)) = (measurement.ceiling, is_client_bound(plan, measurement)) {
         let _ = writeln!(
@@ -422,14 +422,14 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
         let node = fault.node.map(|node| format!(" of node {node}")).unwrap_or_default();
         let _ = writeln!(
             text,
-            "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms in times of over 100 ms without a write",
+            "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms unavailable (write gaps above 100 ms)",
             fault.what,
             fault.at_s,
             metric("p999_before_us"),
             metric("p999_after_us"),
             metric("unavailable_ms")
         );
-        for (label, duration_ms) in [("all servers as before", fault.whole_after_ms), ("in sync", fault.in_sync_ms)] {
+        for (label, duration_ms) in [("all servers back", fault.whole_after_ms), ("in sync", fault.in_sync_ms)] {
             if let Some(duration_ms) = duration_ms {
                 let _ = writeln!(text, "{label} after {duration_ms:.0} ms");
             }

@@ -11,11 +11,12 @@ mod tables;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::ArgPredicate;
 pub use folder::{NOISE_ROUNDS, VERDICTS_FILE};
 
-use crate::types::{Exit, Failure};
+use crate::types::{Exit, Failure, OrExit};
 
 #[derive(Args, Debug)]
 pub struct ReportArgs {
@@ -40,7 +41,7 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
         None if args.claims => index::generate(dir),
         None => generate(dir),
     };
-    let ReportFiles { files, read_errors } = output.map_err(|error| Failure::new(Exit::Usage, error))?;
+    let ReportFiles { files, read_errors } = output.or_exit(Exit::Usage)?;
     let mut stale_files = Vec::new();
     for (path, text) in files {
         if args.check {
@@ -49,7 +50,7 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
             }
         } else {
             let result = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
-            result.map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", path.display())))?;
+            result.with_context(|| format!("cannot write {}", path.display())).or_exit(Exit::Partial)?;
             let is_page = |out: &PathBuf| path == out.join("index.html");
             if args.site.as_ref().map_or(path.extension().is_none_or(|kind| kind != "svg"), is_page) {
                 println!("{}", path.display());
@@ -60,7 +61,10 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
     if stale_files.is_empty() {
         return Ok(if read_errors.is_empty() { Exit::Success } else { Exit::Partial });
     }
-    eprintln!("loadgen: not what the raw files say: {}; run `loadgen report` again", stale_files.join(", "));
+    eprintln!(
+        "loadgen: these files do not match the raw results: {}; run `loadgen report` again",
+        stale_files.join(", ")
+    );
     Ok(Exit::CheckFailed)
 }
 
@@ -76,7 +80,7 @@ impl ReportFiles {
     }
 }
 
-fn generate(dir: &Path) -> Result<ReportFiles, String> {
+fn generate(dir: &Path) -> Result<ReportFiles> {
     let folder = folder::ResultsFolder::read(dir)?;
     let files = vec![(dir.join("README.md"), tables::readme(&folder))];
     Ok(ReportFiles::from_texts(files, folder.read_errors))

@@ -80,12 +80,12 @@ impl Client {
         self.socket.read_exact(&mut header)?;
         let length = u32::from_be_bytes(header) as usize;
         if length > FRAME_MAX {
-            return Err(io::Error::other(format!("a frame of {length} bytes")));
+            return Err(io::Error::other(format!("a frame of {length} bytes exceeds the limit")));
         }
         let mut body = vec![0; length];
         self.socket.read_exact(&mut body)?;
         if body.len() < 16 {
-            return Err(io::Error::other("a frame without a head"));
+            return Err(io::Error::other("a frame is shorter than its header"));
         }
         Ok(body)
     }

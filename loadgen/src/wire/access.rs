@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
@@ -59,29 +60,25 @@ pub struct TlsConfig {
 impl SecurityConfig {
     /// Builds the configuration from flags and environment variables. `servers` pairs each name from the command line with its
     /// resolved address.
-    pub fn load(
-        args: &Credentials,
-        target: Protocol,
-        servers: &[(String, SocketAddr)],
-    ) -> Result<SecurityConfig, String> {
+    pub fn load(args: &Credentials, target: Protocol, servers: &[(String, SocketAddr)]) -> Result<SecurityConfig> {
         let from_env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let takes_user = matches!(target, Protocol::Zk | Protocol::Etcd);
         let user = args.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
         let token = args.token.clone();
         let token = token.or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
         if user.is_some() && !takes_user {
-            return Err(match target {
-                Protocol::Consul => "--user is for zk and etcd; Consul takes --token".into(),
-                _ => "--user is for zk and etcd; native clients authenticate with --tls-cert".into(),
-            });
+            match target {
+                Protocol::Consul => bail!("--user is for zk and etcd; Consul takes --token"),
+                _ => bail!("--user is for zk and etcd; native clients authenticate with --tls-cert"),
+            }
         }
         if token.is_some() && target != Protocol::Consul {
-            return Err("--token is only for Consul; zk and etcd take --user NAME:PASSWORD".into());
+            bail!("--token is only for Consul; zk and etcd take --user NAME:PASSWORD");
         }
         let user = user
             .map(|user| {
-                let (name, password) = user.split_once(':').ok_or("--user must be NAME:PASSWORD")?;
-                Ok::<_, String>((name.to_string(), password.to_string()))
+                let (name, password) = user.split_once(':').context("--user must be NAME:PASSWORD")?;
+                anyhow::Ok((name.to_string(), password.to_string()))
             })
             .transpose()?;
         let tls = args.tls_ca.as_ref().map(|ca| TlsConfig::load(ca, args, target, servers)).transpose()?;
@@ -90,14 +87,9 @@ impl SecurityConfig {
 }
 
 impl TlsConfig {
-    fn load(
-        ca: &Path,
-        args: &Credentials,
-        target: Protocol,
-        servers: &[(String, SocketAddr)],
-    ) -> Result<TlsConfig, String> {
+    fn load(ca: &Path, args: &Credentials, target: Protocol, servers: &[(String, SocketAddr)]) -> Result<TlsConfig> {
         let client_cert = args.tls_cert.as_deref().zip(args.tls_key.as_deref());
-        let no_alpn_config = quorate_tls::client_config(ca, client_cert).map_err(|error| error.to_string())?;
+        let no_alpn_config = quorate_tls::client_config(ca, client_cert)?;
         let mut config = ClientConfig::clone(&no_alpn_config);
         config.alpn_protocols = match target {
             Protocol::Etcd => vec![b"h2".to_vec()],
@@ -105,7 +97,7 @@ impl TlsConfig {
             Protocol::Zk | Protocol::Native | Protocol::Dns => Vec::new(),
         };
         let name = |text: &str| {
-            ServerName::try_from(text.to_string()).map_err(|error| format!("{text} as a name for TLS: {error}"))
+            ServerName::try_from(text.to_string()).with_context(|| format!("{text} is not a valid TLS server name"))
         };
         let host = |text: &str| {
             let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
@@ -115,7 +107,7 @@ impl TlsConfig {
         Ok(TlsConfig {
             config: Arc::new(config),
             no_alpn_config,
-            names: names.collect::<Result<_, String>>()?,
+            names: names.collect::<Result<_>>()?,
             name: args.tls_name.as_deref().map(name).transpose()?,
         })
     }

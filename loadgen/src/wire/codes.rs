@@ -77,7 +77,7 @@ pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
                 2 => "server failure",
                 3 => "no such name",
                 5 => "refused",
-                INCOMPLETE => "an answer that is empty, or was cut",
+                INCOMPLETE => "empty or truncated answer",
                 _ => return None,
             }
             .into(),

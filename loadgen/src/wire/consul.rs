@@ -86,7 +86,7 @@ impl Driver for ConsulDriver {
             }
             if response.should_close() {
                 let status = response.status;
-                return Err(DecodeError(format!("the server closes the connection after status {status}")));
+                return Err(DecodeError(format!("the server closed the connection after status {status}")));
             }
         }
         Ok(input.len() - rest.len())
@@ -207,7 +207,9 @@ mod tests {
         consul.handshake(&mut Vec::new());
         assert!(!consul.is_ready());
         let response = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
-        assert!(consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err().0.contains("no Consul"));
+        assert!(
+            consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err().0.contains("not a Consul agent")
+        );
         let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n\"\"";
         assert!(consul.decode(response, &mut Vec::new(), &mut Vec::new()).is_ok() && consul.is_ready());
     }

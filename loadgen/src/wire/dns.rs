@@ -72,7 +72,7 @@ impl Driver for DnsDriver {
         {
             rest = tail;
             let Some(header) = response.first_chunk::<HEADER_LEN>().filter(|header| header[2] & 0x80 != 0) else {
-                return Err(DecodeError("the server does not answer as a DNS server does".into()));
+                return Err(DecodeError("the response is not a DNS message".into()));
             };
             let tag = usize::from(u16::from_be_bytes([header[0], header[1]]));
             self.ready = true;
@@ -137,7 +137,7 @@ mod tests {
         ];
         let input = input.concat();
         assert_eq!(dns.decode(&input[..20], &mut out, &mut completions), Ok(14));
-        assert!(dns.is_ready() && completions.is_empty(), "the first was the greeting's");
+        assert!(dns.is_ready() && completions.is_empty(), "the handshake used the first");
         assert_eq!(dns.decode(&input[14..], &mut out, &mut completions), Ok(42));
         let verdicts: Vec<_> = completions.iter().map(|completions| (completions.tag, completions.verdict)).collect();
         assert_eq!(verdicts, [(0, Verdict::Ok), (1, Verdict::Failed(INCOMPLETE)), (2, Verdict::Failed(3))]);

@@ -12,7 +12,7 @@ const GRPC_STATUS: &[u8] = b"grpc-status";
 
 /// The value of `grpc-status` in a header block that uses no dynamic table.
 pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
-    let parse_error = || DecodeError("a header block that does not parse".into());
+    let parse_error = || DecodeError("malformed header block".into());
     let mut code = NO_STATUS;
     while let Some(&first) = block.first() {
         if first & 0x80 != 0 {

@@ -48,7 +48,7 @@ impl Connection {
                 Ok(ParseResult::Frame(header, body)) if self.ready => return Ok(Some((header, body))),
                 Ok(ParseResult::Frame(header, body)) => {
                     if header.kind != ResponseKind::Welcome as u8 || Welcome::decode(body).is_none() {
-                        return Err(DecodeError("the server does not answer as quorate does".into()));
+                        return Err(DecodeError("the response is not in quorate's native protocol".into()));
                     }
                     self.ready = true;
                 }
@@ -214,7 +214,7 @@ impl NativeDriver {
         let mut completion = Completion { tag, verdict: Verdict::Ok, revision: 0, stamp: 0 };
         if header.kind == ResponseKind::Reply as u8 {
             let mut rest = body;
-            let reply = Reply::decode(&mut rest).ok_or_else(|| DecodeError("a reply that does not parse".into()))?;
+            let reply = Reply::decode(&mut rest).ok_or_else(|| DecodeError("malformed reply".into()))?;
             completion.revision = reply.revision;
             if reply.status != Status::Ok {
                 completion.verdict = Verdict::Failed(reply.status as i32);
@@ -380,7 +380,7 @@ mod tests {
         driver(1, 100).encode(&Op { kind: OpKind::Create, key: 1005, stamp: 1 }, 1, &mut out);
         let write = Write::open(body(&out).1).expect("an archive");
         let ArchivedOp::Put(put) = &write.ops[0] else { panic!("not a put") };
-        assert_eq!(put.key.as_slice(), b"loadgen/k1005", "a new key is new, not one of the first again");
+        assert_eq!(put.key.as_slice(), b"loadgen/k1005", "an insert does not wrap around to an existing key");
         let mut out = Vec::new();
         driver(1, 100).encode(&Op { kind: OpKind::VerifyRead, key: 7, stamp: 0 }, 1, &mut out);
         let (header, body) = body(&out);

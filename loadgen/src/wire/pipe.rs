@@ -175,7 +175,7 @@ impl BufferedSocket {
             }
         }
         if closed && tls.is_handshaking() {
-            return Err(io::Error::other("it closed the connection during the TLS handshake"));
+            return Err(io::Error::other("the server closed the connection during the TLS handshake"));
         }
         match self.write_pos > start {
             true => Ok(FillResult::Data),

@@ -125,7 +125,7 @@ impl Driver for ZkDriver {
                 out.push(0);
                 frame
             }
-            OpKind::CompareAndSwap => unreachable!("the plan refuses it"),
+            OpKind::CompareAndSwap => unreachable!("the plan rejects this operation for this protocol"),
             OpKind::Rmw => {
                 self.rmw_states[tag as usize] = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
                 self.begin_get_data(op.key, xid, out)
@@ -289,7 +289,7 @@ fn mzxid(stat: &[u8]) -> u64 {
 /// Returns the ancestor of `prefix` at depth `index`. For `/a/b/k`, index 0 is `/a` and index 1 is `/a/b`.
 fn nth_parent(prefix: &str, index: u64) -> &[u8] {
     let slash = prefix.bytes().enumerate().skip(1).filter(|&(_, byte)| byte == b'/').nth(index as usize);
-    let end = slash.expect("a root below `roots`").0;
+    let end = slash.expect("the index is below `root_count`").0;
     &prefix.as_bytes()[..end]
 }
 
@@ -453,7 +453,7 @@ mod tests {
             assert_eq!(zk.decode(&response, &mut out, &mut completions), Ok(response.len()));
             assert_eq!((i32_at(&out, 4), i32_at(&out, 8), completions.len()), (2, kind, 0));
             if let Some(version) = version {
-                assert_eq!(i32_at(&out, out.len() - 4), version, "it must be as it was read");
+                assert_eq!(i32_at(&out, out.len() - 4), version, "the write uses the version that was read");
             }
         }
         let last = reply(2, 0, &[0; STAT_LEN]);

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 
+use anyhow::{Result, anyhow};
 use quorate_base::Rng;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
@@ -59,18 +60,18 @@ pub struct AttackStats {
     /// Connections that could not be opened.
     pub refused: u64,
     /// Connections that the servers closed, or whose input could not be decoded.
-    pub cut: u64,
+    pub closed_by_server: u64,
     pub held_max: usize,
     pub held_at_end: usize,
     /// Responses received, including the error responses that `errors` counts.
-    pub answers: u64,
+    pub responses: u64,
     pub errors: u64,
     pub bytes_out: u64,
     pub bytes_in: u64,
 }
 
 /// Raises the limit on open files if it is too low for `connections`.
-pub fn raise_file_limit(connections: usize) -> Result<(), String> {
+pub fn raise_file_limit(connections: usize) -> Result<()> {
     let required = (connections + RESERVED_FILES) as u64;
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= required) {
@@ -80,7 +81,7 @@ pub fn raise_file_limit(connections: usize) -> Result<(), String> {
         Rlimit { current: Some(required), maximum: limit.maximum.map(|hard_limit| hard_limit.max(required)) };
     setrlimit(Resource::Nofile, new_limit).map_err(|_| {
         let hard_limit = limit.maximum.unwrap_or(0);
-        format!("so many connections need {required} open files, {hard_limit} are allowed: `ulimit -Hn {required}`, or lower --crowd")
+        anyhow!("the run needs {required} open files, but the limit is {hard_limit}; run `ulimit -Hn {required}`, or lower --attack-conns")
     })
 }
 
@@ -89,7 +90,7 @@ enum State {
     Dialling,
     /// The connection is established and reads its input.
     Open,
-    /// The connection has stopped reading for good.
+    /// The connection has stopped reading permanently.
     Stalled,
 }
 
@@ -165,7 +166,7 @@ impl<T: ClientProtocol> Attacker<T> {
             self.next_dial += interval;
             self.dial();
         }
-        if !matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Deaf) {
+        if !matches!(self.config.kind, AbuseKind::Slow | AbuseKind::NoRead) {
             self.next_trickle = u64::MAX;
             return;
         }
@@ -178,7 +179,7 @@ impl<T: ClientProtocol> Attacker<T> {
     }
 
     fn dial(&mut self) {
-        let evicts_oldest = matches!(self.config.kind, AbuseKind::Frames | AbuseKind::Flood);
+        let evicts_oldest = matches!(self.config.kind, AbuseKind::Malformed | AbuseKind::Flood);
         if self.free_slots.is_empty() && evicts_oldest {
             self.close(self.oldest_slot);
             self.oldest_slot = (self.oldest_slot + 1) % self.slots.len();
@@ -232,7 +233,7 @@ impl<T: ClientProtocol> Attacker<T> {
             State::Dialling => return self.on_connected(slot),
             // A stalled connection is polled only for hang-up, so this event means that the server has closed it.
             State::Stalled => {
-                self.stats.cut += 1;
+                self.stats.closed_by_server += 1;
                 return self.close(slot);
             }
             State::Open => {}
@@ -263,14 +264,14 @@ impl<T: ClientProtocol> Attacker<T> {
             AbuseKind::Idle | AbuseKind::Flood if !*sends_handshake => {
                 let _ = self.poll.modify(pipe.socket(), slot, false);
             }
-            AbuseKind::Frames => {
+            AbuseKind::Malformed => {
                 if *sends_handshake {
                     protocol.handshake(&mut pipe.out);
                 }
                 traffic.send_malformed(protocol, &mut self.rng, &mut pipe.out);
                 self.flush(slot);
             }
-            AbuseKind::Idle | AbuseKind::Flood | AbuseKind::Deaf | AbuseKind::Costly => {
+            AbuseKind::Idle | AbuseKind::Flood | AbuseKind::NoRead | AbuseKind::Expensive => {
                 protocol.handshake(&mut pipe.out);
                 self.flush(slot);
             }
@@ -292,14 +293,14 @@ impl<T: ClientProtocol> Attacker<T> {
     fn receive(&mut self, slot: usize) {
         let Some(conn) = &mut self.slots[slot] else { return };
         match conn.pipe.fill() {
-            Ok(FillResult::Data) if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Frames) => {
+            Ok(FillResult::Data) if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Malformed) => {
                 let count = conn.pipe.buffers().0.len();
                 conn.pipe.consume(count);
             }
             Ok(FillResult::Data) => self.handle_input(slot),
             Ok(FillResult::WouldBlock) => {}
             Ok(FillResult::Closed) | Err(_) => {
-                self.stats.cut += 1;
+                self.stats.closed_by_server += 1;
                 self.close(slot);
             }
         }
@@ -311,22 +312,22 @@ impl<T: ClientProtocol> Attacker<T> {
         let (input, out) = pipe.buffers();
         let Ok(consumed) = protocol.decode(input, out, &mut self.events) else {
             self.events.clear();
-            self.stats.cut += 1;
+            self.stats.closed_by_server += 1;
             return self.close(slot);
         };
         pipe.consume(consumed);
         let mut should_stall = false;
         for event in self.events.drain(..) {
             if let Event::Done { code, .. } = event {
-                self.stats.answers += 1;
+                self.stats.responses += 1;
                 self.stats.errors += u64::from(code != 0);
             }
             match (self.config.kind, event) {
-                (AbuseKind::Deaf, Event::Ready) => {
+                (AbuseKind::NoRead, Event::Ready) => {
                     self.config.traffic.send_watch(protocol, &mut pipe.out);
                     should_stall = true;
                 }
-                (AbuseKind::Costly, Event::Ready | Event::Done { .. }) => {
+                (AbuseKind::Expensive, Event::Ready | Event::Done { .. }) => {
                     self.config.traffic.send_expensive(protocol, self.rng.next_u64(), &mut pipe.out);
                 }
                 _ => {}
@@ -357,10 +358,10 @@ impl<T: ClientProtocol> Attacker<T> {
                 *sent_bytes += 1;
             }
             // Stop queueing requests once the server no longer reads them.
-            (AbuseKind::Deaf, State::Stalled) if !pipe.has_output() => {
+            (AbuseKind::NoRead, State::Stalled) if !pipe.has_output() => {
                 self.config.traffic.send_list(protocol, &mut pipe.out)
             }
-            (AbuseKind::Deaf, State::Stalled) => {}
+            (AbuseKind::NoRead, State::Stalled) => {}
             _ => return,
         }
         self.flush(slot);

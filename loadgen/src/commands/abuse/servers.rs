@@ -15,7 +15,7 @@ pub struct MemoryUsage {
     pub pid: u32,
     /// The last sample before the attack.
     pub before_mb: u64,
-    pub most_mb: u64,
+    pub peak_mb: u64,
     pub after_mb: u64,
 }
 
@@ -47,9 +47,9 @@ impl ServerMonitor {
             let Some(usage) = procfs::usage(memory.pid) else { continue };
             memory.after_mb = usage.rss_kb / 1024;
             if is_baseline {
-                (memory.before_mb, memory.most_mb) = (memory.after_mb, memory.after_mb);
+                (memory.before_mb, memory.peak_mb) = (memory.after_mb, memory.after_mb);
             }
-            memory.most_mb = memory.most_mb.max(memory.after_mb);
+            memory.peak_mb = memory.peak_mb.max(memory.after_mb);
         }
     }
 

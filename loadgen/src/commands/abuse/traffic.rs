@@ -51,7 +51,7 @@ impl AttackTraffic {
             Protocol::Etcd => ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect()),
             Protocol::Consul | Protocol::Dns => ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect()),
         };
-        let key = format!("{parent}/stranger");
+        let key = format!("{parent}/attacker");
         let parent = if parent.is_empty() { "/" } else { parent }.to_string();
         AttackTraffic { spec, parent, key, read_keys, write_keys }
     }

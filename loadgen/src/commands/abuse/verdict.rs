@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::Scenario;
@@ -13,7 +14,7 @@ use crate::results::output::{self, Problems};
 use crate::types::Exit;
 
 /// The display names of the run's phases.
-const PHASES: [&str; 4] = ["before", "with the crowd", "it has gone", "after"];
+const PHASES: [&str; 4] = ["before", "during", "settling", "after"];
 const BASELINE_PHASE: usize = 0;
 /// The phases whose latency is compared with the baseline.
 const CHECKED_PHASES: [usize; 2] = [1, 3];
@@ -30,18 +31,18 @@ impl Findings {
     pub fn new(
         scenario: &Scenario,
         measurement: &Measurement,
-        stats: Result<AttackStats, String>,
+        stats: Result<AttackStats>,
         servers: Report,
     ) -> Findings {
         let mut problems = output::find_problems(&scenario.plan, measurement);
         let stats = stats.unwrap_or_else(|error| {
-            problems.partial.push(error);
+            problems.partial.push(format!("{error:#}"));
             AttackStats::default()
         });
         let mut violations = Vec::new();
         for (name, phase_stats) in PHASES.iter().zip(&measurement.phases).skip(BASELINE_PHASE + 1) {
             if phase_stats.errors() > 0 {
-                violations.push(format!("{name}: {} requests of good clients failed", phase_stats.errors()));
+                violations.push(format!("{name}: {} requests of well-behaved clients failed", phase_stats.errors()));
             }
         }
         // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, they do not reflect the servers.
@@ -56,11 +57,11 @@ impl Findings {
             violations.push(format!("{elections} elections"));
         }
         for memory in &servers.memory {
-            let growth_mb = memory.most_mb - memory.before_mb;
-            if growth_mb > scenario.memory_mb {
+            let growth_mb = memory.peak_mb - memory.before_mb;
+            if growth_mb > scenario.max_growth_mb {
                 violations.push(format!(
-                    "process {} took {growth_mb} MB more, {} are allowed",
-                    memory.pid, scenario.memory_mb
+                    "process {} grew by {growth_mb} MB; the limit is {} MB",
+                    memory.pid, scenario.max_growth_mb
                 ));
             }
         }
@@ -79,13 +80,13 @@ impl Findings {
     pub fn to_json(&self, scenario: &Scenario) -> Value {
         json!({
             "kind": scenario.config.kind,
-            "crowd": scenario.config.connections,
-            "pace": scenario.config.dial_rate,
-            "deeds": self.stats,
+            "attack_conns": scenario.config.connections,
+            "dial_rate": scenario.config.dial_rate,
+            "attack": self.stats,
             "servers": self.servers,
-            "worse": scenario.max_slowdown,
-            "memory_mb": scenario.memory_mb,
-            "harm": self.violations,
+            "max_slowdown": scenario.max_slowdown,
+            "max_growth_mb": scenario.max_growth_mb,
+            "violations": self.violations,
             "partial": self.problems.partial,
         })
     }
@@ -94,7 +95,7 @@ impl Findings {
     pub fn to_text(&self, scenario: &Scenario, json: &Value) -> String {
         let (plan, config, stats) = (&scenario.plan, &scenario.config, &self.stats);
         let mut text = format!(
-            "{:?}, {:?}: {} connections, {} opened a second; beside them {} x {} good clients on {} server(s), {} % reads\n",
+            "{:?}, {:?}: {} attack connections, opened at {}/s; {} x {} well-behaved clients on {} server(s), {} % reads\n",
             plan.target,
             config.kind,
             config.connections,
@@ -107,7 +108,7 @@ impl Findings {
         let _ = writeln!(
             text,
             "{:<15} {:>5} {:>10} {:>8} {:>10} {:>10} {:>10}",
-            "good clients", "secs", "ops/s", "errors", "p50 us", "p99 us", "worst us"
+            "phase", "secs", "ops/s", "errors", "p50 us", "p99 us", "max us"
         );
         for (name, phase) in PHASES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
             let metric = |name: &str| phase[name].as_f64().map_or("-".into(), |metric| format!("{metric:.0}"));
@@ -124,35 +125,35 @@ impl Findings {
         }
         let _ = writeln!(
             text,
-            "the crowd: {} connections opened, {} held at most, {} at the end; {} refused, {} ended by the servers; \
-             {} answers, {} of them errors; {} bytes said",
+            "attack: {} connections opened, {} open at the peak, {} at the end; {} refused, {} closed by the servers; \
+             {} responses, {} of them errors; {} bytes sent",
             stats.opened,
             stats.held_max,
             stats.held_at_end,
             stats.refused,
-            stats.cut,
-            stats.answers,
+            stats.closed_by_server,
+            stats.responses,
             stats.errors,
             stats.bytes_out
         );
         for memory in &self.servers.memory {
             let _ = writeln!(
                 text,
-                "process {}: {} MB before, {} at most, {} after",
-                memory.pid, memory.before_mb, memory.most_mb, memory.after_mb
+                "process {}: {} MB before, {} at the peak, {} after",
+                memory.pid, memory.before_mb, memory.peak_mb, memory.after_mb
             );
         }
-        let elections = self.servers.elections.map_or("not told".into(), |count| count.to_string());
+        let elections = self.servers.elections.map_or("unknown".into(), |count| count.to_string());
         let _ = writeln!(text, "elections: {elections}");
         for (label, reasons) in
-            [("PARTIAL", &self.problems.partial), ("INVALID", &self.problems.invalid), ("HARM", &self.violations)]
+            [("PARTIAL", &self.problems.partial), ("INVALID", &self.problems.invalid), ("FAILED", &self.violations)]
         {
             for reason in reasons {
                 let _ = writeln!(text, "{label}: {reason}");
             }
         }
         if self.exit_code() == Exit::Success {
-            text.push_str("no harm: good clients did not notice\n");
+            text.push_str("passed: the well-behaved clients were not affected\n");
         }
         text
     }

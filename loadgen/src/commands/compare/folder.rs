@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
 use super::Side;
@@ -14,7 +15,6 @@ use crate::plan::workload::Scale;
 use crate::results;
 use crate::results::redact::PathRedactor;
 use crate::results::report::VERDICTS_FILE;
-use crate::types::{Exit, Failure};
 
 pub struct ResultsDir {
     dir: PathBuf,
@@ -23,29 +23,27 @@ pub struct ResultsDir {
 }
 
 /// Creates the results directory and writes its metadata. Fails if the directory already holds results or is not writable.
-pub fn open(dir: &Path, args: &CompareArgs, a: &Side, b: &Side) -> Result<ResultsDir, Failure> {
-    let usage_error = |error: String| Failure::new(Exit::Usage, error);
+pub fn open(dir: &Path, args: &CompareArgs, a: &Side, b: &Side) -> Result<ResultsDir> {
     if dir.join("series.json").exists() {
-        let name = dir.display();
-        return Err(usage_error(format!("{name} holds results already, and they are never edited; pass another")));
+        bail!("{} already contains results; pass another --results", dir.display());
     }
-    results::prepare_dir(dir).map_err(usage_error)?;
+    results::prepare_dir(dir)?;
     let workload = args.load.workload.clone().unwrap_or_else(|| "load".into());
     let sides = match a.name() == b.name() {
         true => [format!("{}-a", a.name()), format!("{}-b", b.name())],
         false => [a.name().into(), b.name().into()],
     };
     let folder = ResultsDir { dir: dir.to_path_buf(), workload, sides };
-    folder.write_metadata(args, [a, b]).map_err(usage_error)?;
+    folder.write_metadata(args, [a, b])?;
     Ok(folder)
 }
 
 impl ResultsDir {
-    fn write_metadata(&self, args: &CompareArgs, sides: [&Side; 2]) -> Result<(), String> {
+    fn write_metadata(&self, args: &CompareArgs, sides: [&Side; 2]) -> Result<()> {
         let summary = args.load.workload.as_deref().and_then(workload::description);
         let scale = if args.load.scale == Scale::Small { "small" } else { "full" };
         let description =
-            summary.map_or("a load by flags".into(), |description| format!("{description}, {scale} scale"));
+            summary.map_or("custom workload".into(), |description| format!("{description}, {scale} scale"));
         let command: Vec<String> = std::env::args().skip(1).collect();
         let series = json!({
             "title": format!("{} against {}: {}", self.sides[0], self.sides[1], self.workload),
@@ -75,15 +73,15 @@ impl ResultsDir {
     }
 
     /// Writes the verdicts. The individual runs are omitted because they have their own files.
-    pub fn write_verdicts(&self, outcome: &Value) -> Result<(), String> {
+    pub fn write_verdicts(&self, outcome: &Value) -> Result<()> {
         let mut verdicts = outcome.clone();
-        verdicts.as_object_mut().expect("made as one").remove("pairs");
+        verdicts.as_object_mut().expect("the outcome is an object").remove("pairs");
         self.write(VERDICTS_FILE, &verdicts)
     }
 
-    fn write(&self, name: &str, value: &Value) -> Result<(), String> {
+    fn write(&self, name: &str, value: &Value) -> Result<()> {
         let path = self.dir.join(name);
         fs::write(&path, format!("{:#}\n", PathRedactor::from_env().redact_json(value)))
-            .map_err(|error| format!("{}: {error}", path.display()))
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 }

@@ -61,7 +61,7 @@ impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M>
             tree.extend((0..TREE_WIDTH).map(|node| format!("{root}/dir-{dir}/node-{node}")));
         }
         for key in &tree {
-            ctx.call(first_client, Request::Create { key, ephemeral: false }, "make the tree")?;
+            ctx.call(first_client, Request::Create { key, ephemeral: false }, "create the tree")?;
         }
         let clients = ctx.plan.conns;
         Ok(KeeperWorkload {
@@ -82,7 +82,7 @@ impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M>
             sample = sample.saturating_sub(*weight);
             found
         });
-        let kind = kind.expect("below the sum of all");
+        let kind = kind.expect("the sample is below the total weight");
         match kind {
             0 => {
                 let dir = format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH));

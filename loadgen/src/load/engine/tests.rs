@@ -65,7 +65,7 @@ fn due_requests_rotate_over_groups_of_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut engine = engine::<NativeDriver>(&listener, Protocol::Native, 200);
     thread::spawn(move || null::serve(Protocol::Native, listener, 8, None));
-    engine.connect(60 * SECOND).expect("all are greeted");
+    engine.connect(60 * SECOND).expect("all handshakes complete");
     engine.set_depth(Some(64));
     let in_flight = |engine: &Engine<NativeDriver>| engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>();
     let count = |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
@@ -81,7 +81,7 @@ fn due_requests_rotate_over_groups_of_connections() {
     engine.issue(&mut OverdueSource(70 * 64), now);
     assert_eq!(engine.outstanding, 80 * 64 + 5);
     assert!(in_flight(&engine).iter().all(|in_flight| *in_flight <= 64));
-    engine.run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND).expect("driven");
+    engine.run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND).expect("the engine runs");
     assert_eq!((engine.outstanding, engine.finished_ops()), (0, 80 * 64 + 5));
 }
 
@@ -91,7 +91,7 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut engine = engine::<ConsulDriver>(&listener, Protocol::Consul, 1);
     let server = thread::spawn(move || {
-        let (mut stream, _) = listener.accept().expect("a guest");
+        let (mut stream, _) = listener.accept().expect("a connection");
         for (status, body) in [(200, "\"\""), (500, "No cluster leader"), (500, "No cluster leader"), (200, "true")] {
             let mut request = Vec::new();
             while !request.windows(4).any(|window| window == b"\r\n\r\n") {
@@ -105,14 +105,14 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
         }
         stream
     });
-    engine.connect(60 * SECOND).expect("greeted");
+    engine.connect(60 * SECOND).expect("the handshake completes");
     let start = engine.clock.now();
     engine.recorder.begin(start, (start, u64::MAX));
     let mut source = OpList([Op { kind: OpKind::Write, key: 1, stamp: 1 }].into_iter());
-    engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("driven");
+    engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("the engine runs");
     assert_eq!((engine.outstanding, engine.finished_ops()), (0, 1));
     assert!(engine.recorder.failures.as_ref().is_some_and(Vec::is_empty), "{:?}", engine.recorder.failures);
-    assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "it waits before it asks again");
+    assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "the engine pauses before each retry");
     assert!(engine.last_error().is_some_and(|error| error.contains("500")));
     drop(server);
 }

@@ -200,7 +200,7 @@ impl ClientProtocol for ConsulClient {
                 ResponseKind::Boolean if code == 0 && !response.body.starts_with(b"true") => done(LOCK_HELD),
                 ResponseKind::Boolean => done(code),
                 ResponseKind::InitialQuery { path, .. } | ResponseKind::BlockingQuery { path, .. } if code != 0 => {
-                    return Err(DecodeError(format!("status {status} to a query of {path}")));
+                    return Err(DecodeError(format!("a query of {path} returned status {status}")));
                 }
                 // A blocking query for a missing key could wait forever, and block all later requests.
                 ResponseKind::InitialQuery { path, once: true } if status == 404 && !path.contains('?') => {
@@ -277,7 +277,7 @@ mod tests {
         assert!(out.starts_with(b"GET /v1/kv/a/lock?index=77&wait=10m "), "{out:?}");
         out.clear();
         consul.decode(&response("200 OK", 78, "[]"), &mut out, &mut events).expect("valid");
-        assert!(out.is_empty(), "it waits no more");
+        assert!(out.is_empty(), "no further query is sent");
         let done = |tag, code| Event::Done { tag, code, value: 0 };
         let expected = [Event::Ready, done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired];
         assert_eq!(events, expected);
@@ -298,7 +298,10 @@ mod tests {
         consul.decode(&response("404 Not Found", 77, ""), &mut out, &mut events).expect("valid");
         assert!(out.is_empty(), "{out:?}");
         consul.decode(&response("404 Not Found", 77, ""), &mut out, &mut events).expect("valid");
-        assert!(out.starts_with(b"GET /v1/kv/a/?recurse&index=77&wait=10m "), "something may come below it");
+        assert!(
+            out.starts_with(b"GET /v1/kv/a/?recurse&index=77&wait=10m "),
+            "a key may still appear below the prefix"
+        );
         let done = |tag, code| Event::Done { tag, code, value: 0 };
         assert_eq!(events, [Event::Ready, done(4, WATCH_KEY_MISSING), done(5, 0)]);
     }

@@ -138,8 +138,7 @@ impl ClientProtocol for NativeClient {
             let tag = watch.map_or(header.request_id as u32, |(tag, _)| tag);
             match ResponseKind::from_byte(header.kind) {
                 Some(ResponseKind::Reply) => {
-                    let reply = Reply::decode(&mut { body })
-                        .ok_or_else(|| DecodeError("a reply that does not parse".into()))?;
+                    let reply = Reply::decode(&mut { body }).ok_or_else(|| DecodeError("malformed reply".into()))?;
                     let (code, value) = self.on_reply(tag, &reply);
                     events.push(Event::Done { tag, code, value });
                 }
@@ -160,7 +159,7 @@ impl ClientProtocol for NativeClient {
                 Some(ResponseKind::WatchEnded) if watch.is_none() => {}
                 Some(ResponseKind::WatchEnded) => return Err(DecodeError("the server ended a watch".into())),
                 Some(ResponseKind::LeaseExpired) => {}
-                _ => return Err(DecodeError("the server does not answer as quorate does".into())),
+                _ => return Err(DecodeError("the response is not in quorate's native protocol".into())),
             }
         }
         if !was_ready && self.connection.ready {

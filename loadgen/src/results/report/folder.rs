@@ -7,6 +7,7 @@ use std::process::Command;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -93,16 +94,16 @@ pub struct ResultsFolder {
 }
 
 impl ResultsFolder {
-    pub fn read(path: &Path) -> Result<ResultsFolder, String> {
+    pub fn read(path: &Path) -> Result<ResultsFolder> {
         if path.join("result.json").exists() && !path.join("series.json").exists() {
-            return Err(format!(
-                "{} is one run's; a report is of a folder with a series.json and runs/, as scripts/bench published and `loadgen compare` make them",
+            bail!(
+                "{} contains a single run; a report needs a folder with series.json, from `loadgen compare --results` or scripts/bench",
                 path.display()
-            ));
+            );
         }
         let series = read_json(&path.join("series.json"))?;
-        let series: Series = serde_json::from_value(series)
-            .map_err(|error| format!("{}: {error}", path.join("series.json").display()))?;
+        let series: Series =
+            serde_json::from_value(series).with_context(|| path.join("series.json").display().to_string())?;
         let mut folder = ResultsFolder {
             path: path.to_path_buf(),
             env: read_json(&path.join("env.json"))?,
@@ -123,7 +124,7 @@ impl ResultsFolder {
                     let file = format!("{relative}/{round}/result.json");
                     match read_json(&path.join(&file)) {
                         Ok(result) => cell.runs.push(Run { path: file, round, result }),
-                        Err(message) if path.join(&file).exists() => folder.read_errors.push(message),
+                        Err(error) if path.join(&file).exists() => folder.read_errors.push(format!("{error:#}")),
                         // The run started but never finished. It counts as failed only if it left a `failed.txt`.
                         Err(_) => {
                             let log = fs::read_to_string(path.join(&relative).join(&round).join("failed.txt"));
@@ -194,7 +195,7 @@ impl Run {
 struct UnpackedArchive(PathBuf);
 
 impl UnpackedArchive {
-    fn open(path: &Path) -> Result<Option<UnpackedArchive>, String> {
+    fn open(path: &Path) -> Result<Option<UnpackedArchive>> {
         let archive = path.join("runs.tar.gz");
         if path.join("runs").exists() || !archive.exists() {
             return Ok(None);
@@ -203,14 +204,11 @@ impl UnpackedArchive {
         let index = COUNT.fetch_add(1, Ordering::Relaxed);
         let unpacked =
             UnpackedArchive(std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())));
-        let archive_error = |message: String| format!("{}: {message}", archive.display());
-        fs::create_dir_all(&unpacked.0).map_err(|error| archive_error(error.to_string()))?;
+        fs::create_dir_all(&unpacked.0).with_context(|| format!("cannot create {}", unpacked.0.display()))?;
         let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked.0).status();
-        match tar {
-            Ok(status) if status.success() => Ok(Some(unpacked)),
-            Ok(status) => Err(archive_error(format!("tar cannot unpack it ({status})"))),
-            Err(error) => Err(archive_error(format!("it takes `tar` to read it: {error}"))),
-        }
+        let status = tar.with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
+        ensure!(status.success(), "tar cannot unpack {} ({status})", archive.display());
+        Ok(Some(unpacked))
     }
 }
 
@@ -229,11 +227,11 @@ pub fn list_dir(dir: &Path) -> Vec<String> {
     names
 }
 
-pub fn read_json(path: &Path) -> Result<Value, String> {
+pub fn read_json(path: &Path) -> Result<Value> {
     let name = path.display();
-    let text = fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
     serde_json::from_str(&text)
-        .map_err(|error| format!("{name} is corrupt: {error}; move it away and measure that row again"))
+        .map_err(|error| anyhow!("{name} is corrupt: {error}; move it away and measure that row again"))
 }
 
 /// The median, minimum and maximum of a set of values.

@@ -5,14 +5,16 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result};
+
 use super::ReportFiles;
 use super::axis::escape;
 use super::folder::ResultsFolder;
 use super::{site, tables};
 
-pub fn generate(dir: &Path) -> Result<ReportFiles, String> {
+pub fn generate(dir: &Path) -> Result<ReportFiles> {
     let mut folders: Vec<ResultsFolder> = Vec::new();
-    let entries = fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.sort();
     let (series, rest): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.join("series.json").exists());
@@ -25,7 +27,7 @@ pub fn generate(dir: &Path) -> Result<ReportFiles, String> {
         .and_then(|dir| Some(dir.parent()?.join("README.md")))
         .filter(|readme| readme.exists());
     if let Some(readme) = parent_readme {
-        let text = fs::read_to_string(&readme).map_err(|error| format!("{}: {error}", readme.display()))?;
+        let text = fs::read_to_string(&readme).with_context(|| format!("cannot read {}", readme.display()))?;
         let mut updated = replace_section(&text, "figures", &headline_table(&folders));
         let mut images = String::new();
         let charts = site::readme_charts(&folders);

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{self, Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use figure::{Figure, Topic};
 
 use super::ReportFiles;
@@ -69,14 +70,14 @@ pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)>
 }
 
 /// Generates the site for `dir`, which is either one results folder or the parent of several.
-pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles, String> {
-    let absolute = |path: &Path| path::absolute(path).map_err(|error| format!("{}: {error}", path.display()));
+pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
+    let absolute = |path: &Path| path::absolute(path).with_context(|| path.display().to_string());
     if absolute(out)?.starts_with(absolute(dir)?) {
-        return Err(format!(
+        bail!(
             "--site {} would write into the results in {}; name another folder for the site",
             out.display(),
             dir.display()
-        ));
+        );
     }
     let mut paths = vec![dir.to_path_buf()];
     paths.extend(folder::list_dir(dir).iter().map(|name| dir.join(name)));
@@ -94,10 +95,10 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles, String> {
         }
     }
     if sections.iter().all(|section| section.figures.is_empty()) {
-        return Err(format!(
+        bail!(
             "{} has no results to draw; name the folder of `loadgen compare --results`, or one that contains such folders",
             dir.display()
-        ));
+        );
     }
     output.files.extend(html::pages(&sections).into_iter().map(|(name, page)| (out.join(name), page.into())));
     Ok(output)
@@ -109,7 +110,7 @@ fn copy_raw_files(
     locate: impl Fn(&str) -> PathBuf,
     out: &Path,
     output: &mut ReportFiles,
-) -> Result<(), String> {
+) -> Result<()> {
     if section.figures.is_empty() {
         return Ok(());
     }
@@ -117,7 +118,7 @@ fn copy_raw_files(
     let chart_files: BTreeSet<&str> = rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
     let metadata = section.metadata_files().map(|file| (file, section.path.join(file)));
     for (file, source) in chart_files.into_iter().map(|file| (file, locate(file))).chain(metadata) {
-        let bytes = fs::read(&source).map_err(|error| format!("{}: {error}", source.display()))?;
+        let bytes = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
         output.files.push((out.join(html::raw_path(section, file)), bytes));
     }
     Ok(())

@@ -406,7 +406,7 @@ mod tests {
     }
 
     fn folder() -> (tempfile::TempDir, ResultsFolder) {
-        let dir = tempfile::tempdir().expect("scratch");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path();
         write(path, "env.json", &json!({ "kernel": "6.18", "cpu": { "model": "X", "online": 2 } }));
         write(path, "versions.json", &json!({ "quorate": "0.1" }));

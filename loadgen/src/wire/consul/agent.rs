@@ -57,7 +57,9 @@ impl<T> AgentConnection<T> {
             }
             if response.status != 200 {
                 let status = response.status;
-                return Err(DecodeError(format!("status {status} to /v1/status/leader: no Consul agent")));
+                return Err(DecodeError(format!(
+                    "/v1/status/leader returned status {status}: this is not a Consul agent"
+                )));
             }
             self.ready = true;
         }

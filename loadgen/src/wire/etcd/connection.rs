@@ -140,7 +140,7 @@ impl GrpcConnection {
     }
 
     fn on_frame<'a>(&mut self, frame: &Frame<'a>, out: &mut Vec<u8>) -> Result<Option<StreamEvent<'a>>, DecodeError> {
-        let continuation_error = || DecodeError("header blocks in several frames are not understood".into());
+        let continuation_error = || DecodeError("header blocks that span several frames are not supported".into());
         match frame.kind {
             frame::DATA => {
                 self.received_bytes += frame.body.len() as u32;
@@ -176,7 +176,10 @@ impl GrpcConnection {
             }
             frame::GOAWAY => {
                 let text = String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default()).into_owned();
-                return Err(DecodeError(format!("the server ends the connection, code {} {text}", frame.read_u32(4)?)));
+                return Err(DecodeError(format!(
+                    "the server closed the connection with code {} {text}",
+                    frame.read_u32(4)?
+                )));
             }
             frame::WINDOW_UPDATE if frame.stream == 0 => {
                 self.send_window += i64::from(frame.read_u32(0)?);
@@ -201,7 +204,7 @@ impl GrpcConnection {
                 setting::INITIAL_WINDOW_SIZE if self.max_message_len > value as usize => {
                     let max_message_len = self.max_message_len;
                     return Err(DecodeError(format!(
-                        "a request of {max_message_len} bytes does not fit the server's stream window of {value}; take smaller values"
+                        "a request of {max_message_len} bytes does not fit the server's stream window of {value}; lower --value-size"
                     )));
                 }
                 setting::HEADER_TABLE_SIZE => self.header_encoder.on_table_size(value),
@@ -226,7 +229,7 @@ impl GrpcConnection {
             let description = codes::describe(Protocol::Etcd, code).unwrap_or_default();
             return Err(DecodeError(format!("the server refuses --user with code {code} ({description})")));
         }
-        let token = parse_token(response).ok_or_else(|| DecodeError("a token that does not parse".into()))?;
+        let token = parse_token(response).ok_or_else(|| DecodeError("malformed token".into()))?;
         self.header_encoder.set_token(token);
         self.ready = true;
         Ok(())

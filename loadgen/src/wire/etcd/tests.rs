@@ -127,7 +127,7 @@ fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
         input.extend(trailers(stream, b"\x00\x0bgrpc-status\x010"));
         assert_eq!(etcd.decode(&input, &mut out, &mut completions), Ok(input.len()));
     }
-    assert!(has_revision(&out, 9), "it asks with the revision there is: {out:?}");
+    assert!(has_revision(&out, 9), "the retry uses the current revision: {out:?}");
     let outcomes: Vec<_> =
         completions.iter().map(|completion| (completion.tag, completion.verdict, completion.stamp)).collect();
     assert_eq!(outcomes, [(1, Verdict::Ok, 1)], "one repetition");

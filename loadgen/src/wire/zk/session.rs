@@ -93,7 +93,7 @@ impl Session {
 
     fn on_connect(&mut self, frame: &[u8]) -> Result<(), DecodeError> {
         if frame.len() < 36 || i32_at(frame, 16) != 16 {
-            return Err(DecodeError("the server does not answer as ZooKeeper does".into()));
+            return Err(DecodeError("the response is not in ZooKeeper's protocol".into()));
         }
         if i32_at(frame, 4) <= 0 {
             // A timeout of 0 or less means that the session has expired. Forget it, so that the next `handshake` requests a new

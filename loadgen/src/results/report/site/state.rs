@@ -60,7 +60,7 @@ pub fn section(path: &Path, read_errors: &mut Vec<String>) -> Option<Section> {
     for file in list_dir(path).into_iter().filter(|file| file.ends_with(".cell.json")) {
         match read_json(&path.join(&file)) {
             Ok(cell) => points.extend(cell["size_gb"].as_f64().map(|size_gb| Point { file, size_gb, cell })),
-            Err(error) => read_errors.push(error),
+            Err(error) => read_errors.push(format!("{error:#}")),
         }
     }
     points.retain(|point| point.metric("ops_per_s").is_some());
