@@ -7,6 +7,7 @@ pub mod simulated;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use quorate_pipeline::peer::DirKey;
 
 /// The initial cluster size. The permission search removes the last node, which leaves three members.
@@ -59,7 +60,7 @@ pub trait Cluster {
     fn now(&self) -> Duration;
 
     /// Runs the cluster and its connections for `duration`. Fails if a node has stopped unexpectedly.
-    fn wait(&mut self, duration: Duration) -> Result<(), String>;
+    fn wait(&mut self, duration: Duration) -> Result<()>;
 
     /// Opens a connection. If that fails, `receive` returns `None`.
     fn connect(&mut self, node: u8, port: Port) -> Conn;
@@ -74,13 +75,13 @@ pub trait Cluster {
 
     fn kill(&mut self, node: u8);
 
-    fn start(&mut self, node: u8) -> Result<(), String>;
+    fn start(&mut self, node: u8) -> Result<()>;
 
     /// The key of a node's data directory.
-    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>, String>;
+    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>>;
 
     /// Waits until these nodes have digests of their whole state at the same log index, and returns them.
-    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String>;
+    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>>;
 }
 
 /// The buffers of a client connection.

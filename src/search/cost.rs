@@ -15,6 +15,7 @@ mod weights;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use quorate_harness::Protocol;
 use quorate_harness::fixture::MEMORY_BYTES;
 
@@ -60,7 +61,7 @@ impl Args {
     }
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
+pub fn run(args: &Args) -> Result<()> {
     // As in the server, freed memory stays in the process. Otherwise page faults dominate the time of large requests.
     #[cfg(target_env = "gnu")]
     for (parameter, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 128 << 20)] {
@@ -72,13 +73,13 @@ pub fn run(args: &Args) -> Result<(), String> {
     let findings = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
     match (findings, planted::is_selected()) {
         (0, false) | (1.., true) => Ok(()),
-        (0, true) => Err("the planted bug was not found; try more --secs".into()),
-        (_, false) => Err(format!("the {findings} inputs above break a rule of src/search/README.md")),
+        (0, true) => Err(anyhow!("the planted bug was not found; try more --secs")),
+        (_, false) => Err(anyhow!("the {findings} inputs above break a rule of src/search/README.md")),
     }
 }
 
 /// Replays the recordings. Returns the number of those with a turn that takes too much time or memory.
-fn replay(args: &Args) -> Result<usize, String> {
+fn replay(args: &Args) -> Result<usize> {
     // Replay the given recordings completely. Corpus recordings stop at a work limit.
     let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {

@@ -39,5 +39,5 @@ fn main() -> ExitCode {
         Command::Rights(args) => permissions::run(args),
         Command::Siege(args) => siege::run(args),
     };
-    result.inspect_err(|error| eprintln!("quorate-search: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    result.inspect_err(|error| eprintln!("quorate-search: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

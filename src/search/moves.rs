@@ -8,6 +8,7 @@ mod restore;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use clients::Client;
 use movers::Movers;
 use oracle::Oracle;
@@ -45,11 +46,11 @@ pub struct Args {
 /// Event counts by label.
 type Stats = BTreeMap<String, u64>;
 
-pub fn run(args: &Args) -> Result<(), String> {
+pub fn run(args: &Args) -> Result<()> {
     let mut stats = Stats::new();
     for seed in args.seed..args.seed + args.seeds {
         let result = on_new_thread(|| World::new(seed, args.trace, &mut stats)?.run());
-        result.map_err(|error| format!("{error}\n  to repeat the run, pass --seed {seed} --trace"))?;
+        result.map_err(|error| anyhow!("{error:#}\n  to repeat the run, pass --seed {seed} --trace"))?;
     }
     stats.iter().for_each(|(label, count)| println!("{count:>9} {label}"));
     println!("no violation in {} worlds", args.seeds);
@@ -94,7 +95,7 @@ struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>, String> {
+    fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>> {
         let mut rng = Rng::new(seed);
         let settings =
             Settings { doors_toml: "etcd = \"127.0.0.1:2379\"".into(), files: Vec::new(), peer_secret: "s".repeat(32) };
@@ -129,14 +130,14 @@ impl<'a> World<'a> {
     }
 
     /// Advances the simulation by one millisecond.
-    fn step(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<()> {
         self.now = self.now.plus(Nanos::from_millis(1));
         self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
-        let with_time = |error: String| format!("after {} ms: {error}", self.now.as_millis());
-        self.oracle.check(&self.clusters).map_err(with_time)?;
+        let time = || format!("after {} ms", self.now.as_millis());
+        self.oracle.check(&self.clusters).with_context(time)?;
         self.movers.step(self.now, &mut self.clusters);
         for client in &mut self.clients {
-            client.step(self.now, &mut self.clusters, &mut self.oracle).map_err(with_time)?;
+            client.step(self.now, &mut self.clusters, &mut self.oracle).with_context(time)?;
         }
         let phase = self.move_state().phase;
         if std::mem::replace(&mut self.phase, phase) != phase {
@@ -160,7 +161,7 @@ impl<'a> World<'a> {
         }
     }
 
-    fn run(mut self) -> Result<(), String> {
+    fn run(mut self) -> Result<()> {
         let mut next_command_at = Nanos::from_millis(2500);
         while self.now < FAULT_DURATION || self.fault.is_some() {
             self.step()?;
@@ -188,10 +189,12 @@ impl<'a> World<'a> {
                 && world.move_state().verification.is_some()
                 && !source.is_auth_enabled()
         };
-        self.run_until("the end of all leases, and of the seal", is_finished, |_| MoveCommand::Check)?;
+        self.run_until("the expiry of all leases and the removal of the source's write lock", is_finished, |_| {
+            MoveCommand::Check
+        })?;
         let comparison = self.clusters[TARGET].newest_state().kv().comparison();
         if let Some(difference) = comparison.differences.first() {
-            return Err(format!("a sampled read differs: {difference}"));
+            bail!("a sampled read differs: {difference}");
         }
         for (label, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)]) {
             *self.stats.entry(label.into()).or_default() += count;
@@ -199,7 +202,7 @@ impl<'a> World<'a> {
         let nodes: Vec<u8> = (1..=INITIAL_NODES).collect();
         let digests = self.clusters[TARGET].digests(&nodes)?;
         if digests.iter().any(|digest| *digest != digests[0]) {
-            return Err("the members' digests differ".into());
+            bail!("the members' digests differ");
         }
         let outage = *self.rng.pick(&restore::Outage::ALL);
         self.restore_source(outage)
@@ -211,11 +214,11 @@ impl<'a> World<'a> {
         goal: &str,
         is_reached: impl Fn(&Self) -> bool,
         command: impl Fn(&Self) -> MoveCommand,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
             if self.now > deadline {
-                return Err(format!("{goal} is not reached without faults: {:#}", self.movers.report()));
+                bail!("{goal} is not reached without faults: {:#}", self.movers.report());
             }
             if self.now.as_millis().is_multiple_of(500) {
                 self.send_command(command(self));
@@ -226,7 +229,7 @@ impl<'a> World<'a> {
     }
 
     /// Starts and ends faults, one at a time. The fault rate is higher in short phases, so that they are covered too.
-    fn update_faults(&mut self) -> Result<(), String> {
+    fn update_faults(&mut self) -> Result<()> {
         if let Some((fault, _)) = self.fault.take_if(|(_, deadline)| *deadline <= self.now) {
             self.next_fault_at = self.now.plus(Nanos::from_millis(2000));
             return self.set_fault(fault, false);
@@ -262,7 +265,7 @@ impl<'a> World<'a> {
         self.set_fault(fault, true)
     }
 
-    fn set_fault(&mut self, fault: Fault, is_active: bool) -> Result<(), String> {
+    fn set_fault(&mut self, fault: Fault, is_active: bool) -> Result<()> {
         match fault {
             Fault::Kill { side, node } => {
                 match is_active {

@@ -14,6 +14,7 @@ mod state;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow};
 pub use coverage::Coverage;
 use protocols::Protocol;
 pub use search::Search;
@@ -54,7 +55,7 @@ pub fn should_stop(started: Instant, seconds: u64, coverage: &Coverage) -> bool 
     overtime.is_some_and(|overtime| coverage.check().is_ok() || overtime > OVERTIME)
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let (started, mut coverage) = (Instant::now(), Coverage::default());
     let result = match &args.server {
         None => search_simulated(&args, &mut coverage),
@@ -65,17 +66,17 @@ pub fn run(args: Args) -> Result<(), String> {
         }
     };
     println!("{coverage}");
-    result.map_err(|error| format!("after {:.1?}: {error}", started.elapsed()))?;
+    result.with_context(|| format!("after {:.1?}", started.elapsed()))?;
     coverage.check()?;
     println!("no violation in {:.1?}", started.elapsed());
     Ok(())
 }
 
-fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<()> {
     let started = Instant::now();
     for seed in args.seed.. {
         let digest = on_new_thread(|| simulate(seed, ROUNDS, &args.protocol, coverage))
-            .map_err(|error| format!("{error}\n  to repeat the run, pass --seed {seed}"))?;
+            .map_err(|error| anyhow!("{error:#}\n  to repeat the run, pass --seed {seed}"))?;
         println!("seed {seed}: all members have the digest {digest:032x}");
         if should_stop(started, args.seconds, coverage) {
             break;
@@ -86,7 +87,7 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> 
 
 /// Runs the search on one simulated cluster and returns its final digest. Members restart only with even seeds, because an
 /// election postpones all expiries.
-fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128, String> {
+fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128> {
     let mut cluster = SimCluster::new(fixture::settings(), seed)?;
     let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;
     for round in 0..rounds {
@@ -98,7 +99,7 @@ fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Cover
     search.finish()
 }
 
-fn search_processes(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+fn search_processes(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
     let mut search = Search::new(cluster, coverage, args.seed, &args.protocol)?;
     let started = Instant::now();
     while !should_stop(started, args.seconds, search.coverage) {

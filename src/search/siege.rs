@@ -6,6 +6,7 @@ mod clients;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use clients::{Clients, Protocol, Target};
 
 use crate::cluster::Port;
@@ -36,18 +37,18 @@ pub struct Args {
     p99_ms: u64,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result<()> {
     let (started, mut coverage) = (Instant::now(), Coverage::default());
     let mut cluster = ProcessCluster::new(&args.server, &fixture::settings())?;
     let result = run_siege(&mut cluster, &args, &mut coverage);
     println!("{coverage}");
-    result.map_err(|error| cluster.keep_files(format!("after {:.1?}: {error}", started.elapsed())))?;
+    result.with_context(|| format!("after {:.1?}", started.elapsed())).map_err(|error| cluster.keep_files(error))?;
     coverage.check()?;
     println!("no violation in {:.1?}", started.elapsed());
     Ok(())
 }
 
-fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
     let ports = [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
     let targets = ports.map(|(protocol, port)| Target {
         protocol,
@@ -57,7 +58,7 @@ fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage)
     });
     let corpus = corpus::streams(&Role::Tenant.account().secret);
     if corpus.is_empty() {
-        return Err("the corpus of the cost search is empty".into());
+        bail!("the corpus of the cost search is empty");
     }
     let scanner = Scanner::new(Role::Tenant);
     let mut search = Search::new(cluster, coverage, args.seed, &[])?;
@@ -73,24 +74,22 @@ fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage)
         // Each round replays one connection of the corpus at all members.
         let (name, bytes) = &corpus[rounds % corpus.len()];
         let port = Port::ALL.into_iter().find(|port| port.config_key() == *name);
-        let port = port.ok_or(format!("the corpus names the unknown port {name}"))?;
+        let port = port.with_context(|| format!("the corpus names the unknown port {name}"))?;
         let conns = MEMBERS.map(|node| search.owner.cluster.connect(node, port));
         conns.iter().for_each(|conn| search.owner.cluster.send(*conn, bytes));
         search.run_round()?;
         for conn in conns {
             let mut input = search.owner.cluster.receive(conn).unwrap_or_default();
-            scanner
-                .scan(&mut input)
-                .map_err(|text| format!("a replay at the {name} port has received a secret: {text}"))?;
+            scanner.scan(&mut input).with_context(|| format!("a replay at the {name} port has received a secret"))?;
             search.owner.cluster.close(conn);
         }
-        clients.check()?;
+        clients.check().map_err(anyhow::Error::msg)?;
         rounds += 1;
         replayed_bytes += bytes.len();
     }
-    let reports = clients.stop()?;
+    let reports = clients.stop().map_err(anyhow::Error::msg)?;
     reports.iter().for_each(|report| println!("well-behaved {report}"));
     println!("cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member", corpus.len());
     println!("all members have the digest {:032x}", search.finish()?);
-    reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms)))
+    reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms))).map_err(anyhow::Error::msg)
 }

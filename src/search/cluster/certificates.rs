@@ -1,13 +1,13 @@
 //! The certificates of a cluster of processes.
 
-use std::error::Error;
 use std::fs;
 use std::path::Path;
 
+use anyhow::Result;
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 
 /// Writes `ca.pem`, and `NAME.pem` and `NAME.key` for each name. The subject is `CN=NAME`.
-pub fn write(dir: &Path, names: impl Iterator<Item = String>) -> Result<(), Box<dyn Error>> {
+pub fn write(dir: &Path, names: impl Iterator<Item = String>) -> Result<()> {
     let (mut authority, key) = (params("authority")?, KeyPair::generate()?);
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     fs::write(dir.join("ca.pem"), authority.self_signed(&key)?.pem())?;

@@ -1,7 +1,6 @@
 //! A cluster of `quorate serve` processes on loopback, with TLS. The processes end when this program ends.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::PAGE;
 use quorate_journal::snapshot::Trailer;
 use quorate_pipeline::peer::DirKey;
@@ -71,14 +71,14 @@ fn is_sent(socket: &Socket, buffers: &Buffers) -> bool {
 
 impl ProcessCluster {
     /// Starts the nodes in a new directory next to `program`, and waits until the cluster has recorded their keys.
-    pub fn new(program: &Path, settings: &Settings) -> Result<ProcessCluster, String> {
+    pub fn new(program: &Path, settings: &Settings) -> Result<ProcessCluster> {
         ProcessCluster::bootstrap(program, settings)
-            .map_err(|error| format!("cannot start a cluster of {}: {error}", program.display()))
+            .with_context(|| format!("cannot start a cluster of {}", program.display()))
     }
 
-    fn bootstrap(program: &Path, settings: &Settings) -> Result<ProcessCluster, Box<dyn Error>> {
+    fn bootstrap(program: &Path, settings: &Settings) -> Result<ProcessCluster> {
         let program = program.canonicalize()?;
-        let dir = TempDir::with_prefix_in("cluster-", program.parent().ok_or("it is not a file")?)?;
+        let dir = TempDir::with_prefix_in("cluster-", program.parent().context("it is not a file")?)?;
         let file = |name: &str| dir.path().join(name);
         certificates::write(dir.path(), (1..=INITIAL_NODES).map(|id| format!("node-{id}")).chain(["operator".into()]))?;
         fs::write(file("peer.secret"), &settings.peer_secret)?;
@@ -91,7 +91,7 @@ impl ProcessCluster {
             anonymous_tls: quorate_tls::client_config(&file("ca.pem"), None)?,
             operator_tls: tls_for("operator")?,
             member_tls: tls_for(&format!("node-{INITIAL_NODES}"))?,
-            first_port: reserve_ports().ok_or("no ports between 30000 and 32700 are free")?,
+            first_port: reserve_ports().context("no ports between 30000 and 32700 are free")?,
             program,
             dir,
             children: BTreeMap::new(),
@@ -102,7 +102,7 @@ impl ProcessCluster {
         for node in 1..=INITIAL_NODES {
             fs::write(cluster.file(node, ".toml"), cluster.configuration(node) + &settings.doors_toml)?;
             if !cluster.command("format", node)?.status()?.success() {
-                return Err(cluster.log_tail(node).into());
+                bail!("cannot format node {node}:\n{}", cluster.log_tail(node));
             }
             cluster.start(node)?;
         }
@@ -133,9 +133,9 @@ impl ProcessCluster {
     }
 
     /// Keeps the data and the logs of a failed run, and adds their location to its error.
-    pub fn keep_files(&mut self, error: String) -> String {
+    pub fn keep_files(&mut self, error: anyhow::Error) -> anyhow::Error {
         self.dir.disable_cleanup(true);
-        format!("{error}\nThe data and the logs are in {}", self.dir.path().display())
+        anyhow!("{error:#}\nThe data and the logs are in {}", self.dir.path().display())
     }
 
     fn file(&self, node: u8, suffix: &str) -> PathBuf {
@@ -178,7 +178,7 @@ impl ProcessCluster {
         socket.read_to_end(&mut response).ok().map(|_| response)
     }
 
-    fn retry<T>(&mut self, description: &str, attempt: impl Fn(&ProcessCluster) -> Option<T>) -> Result<T, String> {
+    fn retry<T>(&mut self, description: &str, attempt: impl Fn(&ProcessCluster) -> Option<T>) -> Result<T> {
         let deadline = self.now() + TIMEOUT;
         while self.now() < deadline {
             if let Some(result) = attempt(self) {
@@ -186,7 +186,7 @@ impl ProcessCluster {
             }
             self.wait(Duration::from_millis(100))?;
         }
-        Err(format!("the cluster did not {description} within {TIMEOUT:?}"))
+        Err(anyhow!("the cluster did not {description} within {TIMEOUT:?}"))
     }
 
     /// Reads from and writes to a connection's socket. Removes a closed connection once its output is sent or `LINGER` has
@@ -218,13 +218,13 @@ impl Cluster for ProcessCluster {
         self.started_at.elapsed()
     }
 
-    fn wait(&mut self, duration: Duration) -> Result<(), String> {
+    fn wait(&mut self, duration: Duration) -> Result<()> {
         std::thread::sleep(duration);
         let busy =
             self.links.iter().filter(|(_, (socket, buffers))| buffers.closed_at.is_some() || !is_sent(socket, buffers));
         busy.map(|(conn, _)| *conn).collect::<Vec<_>>().into_iter().for_each(|conn| self.pump(conn));
         match self.children.iter_mut().find_map(|(node, child)| Some((*node, child.try_wait().ok()??))) {
-            Some((node, status)) => Err(format!("node {node} has ended ({status}):\n{}", self.log_tail(node))),
+            Some((node, status)) => Err(anyhow!("node {node} has ended ({status}):\n{}", self.log_tail(node))),
             None => Ok(()),
         }
     }
@@ -270,24 +270,24 @@ impl Cluster for ProcessCluster {
         }
     }
 
-    fn start(&mut self, node: u8) -> Result<(), String> {
+    fn start(&mut self, node: u8) -> Result<()> {
         let child = self.command("serve", node).and_then(|mut command| command.spawn());
-        self.children.insert(node, child.map_err(|error| format!("node {node} does not start: {error}"))?);
+        self.children.insert(node, child.with_context(|| format!("node {node} does not start"))?);
         Ok(())
     }
 
-    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>, String> {
+    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>> {
         let file = self.file(node, "/key");
         let seed = fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok());
-        Ok(Arc::new(DirKey::from_seed(&seed.ok_or(format!("cannot read a key from {}", file.display()))?)))
+        Ok(Arc::new(DirKey::from_seed(&seed.with_context(|| format!("cannot read a key from {}", file.display()))?)))
     }
 
     /// Uses snapshot hashes as digests, because equal states at the same index give equal snapshots.
-    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
+    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>> {
         // `TOKEN_AUTH_NODE` denies the operator's downloads, so restart it with the same permissions as the other nodes.
         self.kill(TOKEN_AUTH_NODE);
         let configuration = self.configuration(TOKEN_AUTH_NODE) + PERMISSIONS_TOML;
-        fs::write(self.file(TOKEN_AUTH_NODE, ".toml"), configuration).map_err(|error| error.to_string())?;
+        fs::write(self.file(TOKEN_AUTH_NODE, ".toml"), configuration)?;
         self.start(TOKEN_AUTH_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
             let trailer =

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role};
 use quorate_doors::etcd::{self, Etcd, PasswordWorker};
@@ -114,16 +115,16 @@ fn listener_for(port: u16) -> Listener {
 }
 
 impl SimCluster {
-    pub fn new(settings: Settings, seed: u64) -> Result<SimCluster, String> {
+    pub fn new(settings: Settings, seed: u64) -> Result<SimCluster> {
         SimCluster::bootstrap(settings, seed, false)
     }
 
     /// A cluster that is configured for a move. The caller drives the movers.
-    pub fn with_movers(settings: Settings, seed: u64) -> Result<SimCluster, String> {
+    pub fn with_movers(settings: Settings, seed: u64) -> Result<SimCluster> {
         SimCluster::bootstrap(settings, seed, true)
     }
 
-    fn bootstrap(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster, String> {
+    fn bootstrap(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
@@ -135,8 +136,7 @@ impl SimCluster {
         let mut nodes = Vec::new();
         for member_id in ids {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
-            journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &params())
-                .map_err(|error| error.to_string())?;
+            journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &params())?;
             nodes.push(Node { disk, process: None, next_turn: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
@@ -152,7 +152,7 @@ impl SimCluster {
         &mut self.nodes[usize::from(node) - 1]
     }
 
-    fn open(&mut self, id: NodeId) -> Result<Process, Box<dyn std::error::Error>> {
+    fn open(&mut self, id: NodeId) -> Result<Process> {
         let (now, key) = (self.now, self.dir_key(id.0)?);
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
@@ -162,12 +162,12 @@ impl SimCluster {
         let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
         let (mut core, mut edges, _admin) = CoreStages::new(now, opened, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
-        core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
+        core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false).map_err(anyhow::Error::msg)?);
         core.peers.set_listen_port(address(id).port());
         let ((requests_tx, requests), (responses, responses_rx)) = (channel(64), channel(64));
         core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });
 
-        let args = Args::from_toml(&self.settings.doors_toml)?;
+        let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
         let node_settings = NodeSettings {
             id,
             data_dir: Path::new("data"),
@@ -175,7 +175,7 @@ impl SimCluster {
             has_tls: false,
             doors: &args.per_door(),
         };
-        let (addresses, mut configs) = args.validate(&node_settings)?;
+        let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
         let stop = || panic!("a client has stopped a node");
         let mover = self.has_movers.then(|| {
             let is_woken = Arc::new(AtomicBool::new(false));
@@ -196,7 +196,7 @@ impl SimCluster {
             forward_budget: Default::default(),
             mover: channels,
         };
-        let servers = Servers::open(&configs, &addresses, &host)?;
+        let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
         // A real server hashes passwords on a separate thread. Here `turn` hashes them, with the lowest bcrypt cost.
         let passwords = Arc::new(PasswordWorker::new(4, 1));
         let mut doors = servers.new_door(origin);
@@ -216,7 +216,7 @@ impl SimCluster {
         Some(action(process, &mut VirtualPorts { disk, net: self.net.for_node(NodeId(id)), wall_ms }))
     }
 
-    fn turn(&mut self, id: u8) -> Result<(), String> {
+    fn turn(&mut self, id: u8) -> Result<()> {
         let now = self.now;
         let due_at = self.with_process(id, |process, ports| {
             let mut turn = process.core.stages(Some(&mut process.edge)).run_round(now, ports);
@@ -232,7 +232,7 @@ impl SimCluster {
                 turn.has_more_work = true;
             }
             match process.core.order.halt_reason() {
-                Some(error) => Err(format!("node {id} has halted: {error}")),
+                Some(error) => Err(anyhow!("node {id} has halted: {error}")),
                 None => Ok(if turn.has_more_work { now } else { turn.deadline }),
             }
         });
@@ -356,7 +356,7 @@ impl SimCluster {
     }
 
     /// Stops all nodes, and starts them with the disks of the backup.
-    pub fn restore(&mut self, backup: Vec<disk::DiskImage>) -> Result<(), String> {
+    pub fn restore(&mut self, backup: Vec<disk::DiskImage>) -> Result<()> {
         for (id, copy) in (1..).zip(backup) {
             self.kill(id);
             self.node(id).disk.restore(copy);
@@ -391,7 +391,7 @@ impl Cluster for SimCluster {
         Duration::from_nanos(self.now.0)
     }
 
-    fn wait(&mut self, duration: Duration) -> Result<(), String> {
+    fn wait(&mut self, duration: Duration) -> Result<()> {
         let end = self.now.plus(Nanos(duration.as_nanos() as u64));
         loop {
             self.schedule_io();
@@ -440,19 +440,19 @@ impl Cluster for SimCluster {
         node.disk.crash(false);
     }
 
-    fn start(&mut self, id: u8) -> Result<(), String> {
-        let process = self.open(NodeId(id)).map_err(|error| format!("node {id} does not start: {error}"))?;
+    fn start(&mut self, id: u8) -> Result<()> {
+        let process = self.open(NodeId(id)).with_context(|| format!("cannot start node {id}"))?;
         self.net.start(NodeId(id));
         let node = self.node(id);
         (node.process, node.next_turn) = (Some(process), Nanos(0));
         Ok(())
     }
 
-    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>, String> {
+    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>> {
         Ok(Arc::new(DirKey::from_seed(&[node; DirKey::SEED_LEN])))
     }
 
-    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
+    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>> {
         for _ in 0..1000 {
             self.wait(Duration::from_millis(20))?;
             let digest = |id: &u8| {
@@ -464,6 +464,6 @@ impl Cluster for SimCluster {
                 return Ok(digests.into_iter().map(|(_, digest)| digest).collect());
             }
         }
-        Err("the members have not reached the same log index within 20 s".into())
+        Err(anyhow!("the members have not reached the same log index within 20 s"))
     }
 }

@@ -18,7 +18,7 @@ const SECONDS_MAX: u64 = 5;
 #[derive(Serialize, Deserialize)]
 pub enum Report {
     /// A step is about to run. The strings are its name and the beginning of its first request.
-    Begun(Step, String, String),
+    Started(Step, String, String),
     Ended(Cost),
     Found(Finding),
 }
@@ -53,10 +53,10 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
         drop(reader);
         let reporter: &Reporter = Box::leak(Box::new(Reporter(writer)));
         std::panic::set_hook(Box::new(move |panic| {
-            let place =
+            let location =
                 panic.location().map(|location| format!("{}:{}", location.file(), location.line())).unwrap_or_default();
             let message = panic.payload_as_str().unwrap_or_default().chars().take(200).collect();
-            reporter.send(&Report::Found(Finding::Panic { place, message }));
+            reporter.send(&Report::Found(Finding::Panic { location, message }));
             exit();
         }));
         for (resource, limit) in [(Resource::Cpu, SECONDS_MAX), (Resource::Core, 0)] {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result};
 use quorate_harness::fixture::TOKEN;
 use quorate_harness::{Event, Protocol};
 
@@ -17,10 +18,10 @@ pub fn files() -> Vec<PathBuf> {
     files
 }
 
-pub fn read(path: &Path) -> Result<Recording, String> {
-    let file = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+pub fn read(path: &Path) -> Result<Recording> {
+    let file = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     Recording::decode(&file)
-        .ok_or_else(|| format!("{} is not a recording; use a file that --keep wrote", path.display()))
+        .with_context(|| format!("{} is not a recording; use a file that --keep wrote", path.display()))
 }
 
 /// Converts the corpus for replay on real sockets. Each item holds a listener name and all bytes of one connection. Consul

@@ -97,7 +97,7 @@ impl fmt::Display for Cost {
             f,
             "{requests} requests; bytes: {sent} sent, {received} received, {logged} logged, {peak} at the peak; "
         )?;
-        write!(f, "{total:.1?} in all; {turn}")
+        write!(f, "{total:.1?} in total; {turn}")
     }
 }
 
@@ -207,7 +207,7 @@ impl<'a> Execution<'a> {
 
     fn begin(&mut self, step: &Step, name: String, request: &[u8]) {
         let printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
-        self.reporter.send(&Report::Begun(
+        self.reporter.send(&Report::Started(
             step.clone(),
             name.clone(),
             request.iter().take(240).map(printable).collect(),
@@ -216,16 +216,16 @@ impl<'a> Execution<'a> {
     }
 
     fn call(&mut self, step: &Step, call: &Call) {
-        let Call { protocol, is_stranger: is_anonymous, .. } = *call;
+        let Call { protocol, is_anonymous, .. } = *call;
         let dict = call.dictionary(self.ids(protocol));
         let existing = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) = existing.unwrap_or_else(|| self.connect(protocol, is_anonymous));
         let (mut events, mut pipelined, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
-        let repetitions = if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times };
+        let repetitions = if call.uses_new_connections { call.times.min(CONNECTIONS_MAX) } else { call.times };
         let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
         let mut handshake_bytes = self.cost.received;
         for index in 0..repetitions {
-            if call.is_spread && protocol != Protocol::Dns {
+            if call.uses_new_connections && protocol != Protocol::Dns {
                 let received_before = self.cost.received;
                 (slot, client) = self.connect(protocol, is_anonymous);
                 handshake_bytes += self.cost.received - received_before;
@@ -235,14 +235,17 @@ impl<'a> Execution<'a> {
                 client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
             // Leave the connection's last request unfinished by dropping its last byte. Only HTTP/2 can leave several requests on
             // one connection unfinished, and the etcd client does that itself.
-            if call.is_unfinished && protocol != Protocol::Etcd && (call.is_spread || index + 1 == repetitions) {
+            if call.is_unfinished
+                && protocol != Protocol::Etcd
+                && (call.uses_new_connections || index + 1 == repetitions)
+            {
                 bytes.pop();
             }
             if index == 0 {
                 self.cost.lacks_permission = self.has_auth && is_anonymous && needs_permission(protocol, &name);
                 self.begin(step, name, &bytes);
             }
-            if call.is_stalled && (index == 0 || call.is_spread) {
+            if call.is_stalled && (index == 0 || call.uses_new_connections) {
                 events.push(Event::Stall { slot });
             }
             self.cost.requests += 1;
@@ -252,7 +255,7 @@ impl<'a> Execution<'a> {
                 true => Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64),
                 false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
             };
-            match (call.is_spread, protocol) {
+            match (call.uses_new_connections, protocol) {
                 (false, _) => pipelined.extend(bytes),
                 (true, Protocol::Dns) => events.push(Event::Datagram(bytes.split_off(2))),
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
@@ -271,7 +274,7 @@ impl<'a> Execution<'a> {
         // A waiting HTTP/1.1 request blocks its connection, so the next step opens another.
         let is_blocked =
             matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
-        if self.node.is_open(slot) && (call.is_spread || !is_blocked) {
+        if self.node.is_open(slot) && (call.uses_new_connections || !is_blocked) {
             self.cost.pending = self.cost.requests.saturating_sub(self.cost.received - handshake_bytes);
         }
         self.record_id(slot);

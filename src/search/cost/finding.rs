@@ -66,7 +66,7 @@ impl Rule {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Finding {
     Panic {
-        place: String,
+        location: String,
         message: String,
     },
     /// A signal killed the process, because it exhausted its stack, memory or CPU time.
@@ -77,7 +77,7 @@ pub enum Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Finding::Panic { place, .. } => write!(f, "panic at {place}"),
+            Finding::Panic { location, .. } => write!(f, "panic at {location}"),
             Finding::Killed(status) => write!(f, "ended by {status}"),
             Finding::Exceeded(Rule::Memory) => write!(f, "too much memory"),
             Finding::Exceeded(Rule::Turn) => write!(f, "long turn"),

@@ -78,7 +78,7 @@ pub enum Step {
 pub struct Call {
     pub protocol: Protocol,
     /// See `Dictionary::call_index`.
-    pub nth: usize,
+    pub index: usize,
     /// Determines the structure of the request, and which dictionary value goes into which field.
     pub seed: u64,
     texts: [Text; 3],
@@ -87,14 +87,14 @@ pub struct Call {
     /// of the `Dictionary`.
     pub width: usize,
     list_group: Option<u64>,
-    pub ending: Option<u64>,
+    pub last_element_seed: Option<u64>,
     depth: usize,
     /// The number of repetitions. Each repetition advances the counters in the dictionary.
     pub times: usize,
     /// Each repetition uses a new connection, or a datagram.
-    pub is_spread: bool,
+    pub uses_new_connections: bool,
     /// The client has no credentials.
-    pub is_stranger: bool,
+    pub is_anonymous: bool,
     is_compressed: bool,
     /// The last byte of a request never arrives.
     pub is_unfinished: bool,
@@ -128,7 +128,7 @@ impl Call {
     pub fn random((protocol, index): (Protocol, usize), sizes: &SizeGenerator, rng: &mut Rng) -> Call {
         Call {
             protocol,
-            nth: index,
+            index,
             seed: rng.next_u64(),
             texts: std::array::from_fn(|_| Text {
                 count: if rng.chance(0.1) { sizes.sample(rng, usize::MAX) } else { 1 },
@@ -137,11 +137,11 @@ impl Call {
             numbers: [random_number(sizes, rng), random_number(sizes, rng)],
             width: if rng.chance(0.35) { sizes.sample(rng, 256) } else { 0 },
             list_group: None,
-            ending: None,
+            last_element_seed: None,
             depth: sizes.sample(rng, DEPTH_MAX),
             times: if rng.chance(0.03) { log_uniform(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW_REPETITIONS]) },
-            is_spread: rng.chance(0.05),
-            is_stranger: rng.chance(0.3),
+            uses_new_connections: rng.chance(0.05),
+            is_anonymous: rng.chance(0.3),
             is_compressed: rng.chance(0.3),
             is_unfinished: rng.chance(0.05),
             is_stalled: rng.chance(0.03),
@@ -170,8 +170,8 @@ impl Call {
             numbers: self.numbers.into(),
             depth: self.depth,
             list_group: self.list_group,
-            last_element_seed: self.ending,
-            call_index: Some(self.nth),
+            last_element_seed: self.last_element_seed,
+            call_index: Some(self.index),
             is_hashing_fast: true,
             ..Dictionary::default()
         }
@@ -184,7 +184,7 @@ impl Call {
         let [len_at_2, len_at_3] = [2, 3].map(|width| {
             dict.width = width;
             let mut bytes = Vec::new();
-            self.protocol.client(self.is_stranger).write_call(&mut Rng::new(self.seed), &dict, &mut bytes);
+            self.protocol.client(self.is_anonymous).write_call(&mut Rng::new(self.seed), &dict, &mut bytes);
             bytes.len()
         });
         (len_at_2, len_at_3.saturating_sub(len_at_2))
@@ -200,7 +200,7 @@ impl Call {
         sizes: &SizeGenerator,
         rng: &mut Rng,
     ) {
-        (self.times, self.width, self.depth, self.is_spread) = (1, 0, 0, false);
+        (self.times, self.width, self.depth, self.uses_new_connections) = (1, 0, 0, false);
         self.texts.iter_mut().for_each(|text| text.count = 1);
         let (first_group, mut total_bytes, mut element_bytes) = (rng.below(LIST_GROUPS), 0, 0);
         for group in first_group..first_group + LIST_GROUPS {
@@ -242,8 +242,8 @@ impl Call {
             12 => sizes.mutate(&mut self.depth, rng, DEPTH_MAX),
             13 => *text = Text::random(rng),
             14 => self.numbers[rng.below(2) as usize] = random_number(sizes, rng),
-            15 => self.is_spread ^= true,
-            16 => self.is_stranger ^= true,
+            15 => self.uses_new_connections ^= true,
+            16 => self.is_anonymous ^= true,
             17 => self.is_compressed ^= true,
             18 => self.is_unfinished ^= true,
             19 => self.is_stalled ^= true,
@@ -264,7 +264,7 @@ impl Step {
     /// Returns the same call with different arguments.
     pub fn variant(&self, sizes: &SizeGenerator, rng: &mut Rng) -> Option<Step> {
         let Step::Call(original) = self else { return None };
-        let Step::Call(mut call) = Step::random((original.protocol, original.nth), sizes, rng) else {
+        let Step::Call(mut call) = Step::random((original.protocol, original.index), sizes, rng) else {
             return None;
         };
         // Some variants keep the structure of the request, and some keep its dictionary.
@@ -344,8 +344,8 @@ impl fmt::Display for Step {
                 let (Call { times, width, depth, .. }, lengths) = (call, call.texts.each_ref().map(|text| text.count));
                 write!(f, "{times} times, width {width}, depth {depth}, texts {lengths:?}")?;
                 let flags = [
-                    (call.is_spread, "spread"),
-                    (call.is_stranger, "stranger"),
+                    (call.uses_new_connections, "new connections"),
+                    (call.is_anonymous, "anonymous"),
                     (call.is_compressed, "compressed"),
                     (call.is_unfinished, "unfinished"),
                     (call.is_stalled, "stalled"),

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use anyhow::Result;
 use quorate_base::Rng;
 use quorate_harness::Protocol;
 
@@ -129,10 +130,10 @@ impl Candidates {
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             let Step::Call(call) = step else { continue };
             if cost.added > 0 {
-                self.writers.insert((call.protocol, call.nth));
+                self.writers.insert((call.protocol, call.index));
             }
             if start.keys == InitialKeys::None && cost.logged == 0 && cost.received > 2 * cost.sent + TEXT_BYTES.start {
-                self.readers.insert((call.protocol, call.nth));
+                self.readers.insert((call.protocol, call.index));
             }
             for metric in Metric::ALL {
                 let (group, score) =
@@ -174,13 +175,13 @@ impl Candidates {
 }
 
 impl Search<'_> {
-    pub fn survey(&mut self, rng: &mut Rng) -> Result<(), String> {
+    pub fn survey(&mut self, rng: &mut Rng) -> Result<()> {
         let keys = *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large]);
         let program = Program { initial_state: InitialState { has_auth: rng.chance(0.5), keys }, steps: Vec::new() };
         let outcome = self.execute(&program, Mode::Survey(rng.next_u64()));
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             if let Step::Call(call) = step {
-                self.weights.charge((call.protocol, call.nth), keys == InitialKeys::Many, cost.spent);
+                self.weights.charge((call.protocol, call.index), keys == InitialKeys::Many, cost.spent);
             }
         }
         self.candidates.offer(&outcome);
@@ -203,7 +204,7 @@ impl Search<'_> {
                 }
             }
             let mut call = Call::random(kind, &self.sizes, rng);
-            call.is_stranger = start.has_auth && rng.chance(0.3);
+            call.is_anonymous = start.has_auth && rng.chance(0.3);
             call.enlarge_list_and_texts(length, LIST_BYTES, execution.ids(kind.0), &self.sizes, rng);
             let can_read = call.width > 0 && start.keys == InitialKeys::None && !readers.is_empty();
             if execution.step(&Step::Call(call)).added == 0 || !can_read {
@@ -211,7 +212,7 @@ impl Search<'_> {
             }
             for _ in 0..READS_PER_WRITE {
                 let mut read = Call::random(*rng.pick(&readers), &self.sizes, rng);
-                (read.times, read.width, read.is_stranger) = (1, 0, false);
+                (read.times, read.width, read.is_anonymous) = (1, 0, false);
                 if !execution.has_ended() {
                     execution.step(&Step::Call(read).with_short_texts());
                 }
@@ -220,7 +221,7 @@ impl Search<'_> {
     }
 
     /// Tries to make the most promising candidate break a rule.
-    pub fn scale(&mut self, rng: &mut Rng) -> Result<(), String> {
+    pub fn scale(&mut self, rng: &mut Rng) -> Result<()> {
         let (mut candidates, time_before) = (std::mem::take(&mut self.candidates), self.time_spent);
         let mut variants = Vec::new();
         if let Some(slot) = candidates.select()
@@ -241,7 +242,7 @@ impl Search<'_> {
     }
 
     /// Executes a program, and reports its finding. Returns `None` if the search is done or the last step did not run.
-    fn try_execute(&mut self, program: &Program, step_timeout: Duration) -> Result<Option<Outcome>, String> {
+    fn try_execute(&mut self, program: &Program, step_timeout: Duration) -> Result<Option<Outcome>> {
         if self.is_done() {
             return Ok(None);
         }
@@ -252,7 +253,7 @@ impl Search<'_> {
 
     /// Executes `program`, and makes it the candidate's program if it scores at least `min_factor` times the candidate's score.
     /// Returns the actual factor.
-    fn try_replace(&mut self, candidate: &mut Candidate, program: Program, min_factor: f64) -> Result<f64, String> {
+    fn try_replace(&mut self, candidate: &mut Candidate, program: Program, min_factor: f64) -> Result<f64> {
         let cost = self.try_execute(&program, 3 * SURVEY_STEP_TIMEOUT)?.and_then(|mut outcome| outcome.costs.pop());
         let (Some(Step::Call(call)), Some(cost)) = (program.steps.last(), cost) else { return Ok(0.0) };
         let score = candidate.metric.score(call, &cost);
@@ -265,7 +266,7 @@ impl Search<'_> {
 
     /// Removes the earlier writes on which the cost of the last step does not depend. Returns true if the cost needs at most
     /// three of them.
-    fn isolate(&mut self, candidate: &mut Candidate) -> Result<bool, String> {
+    fn isolate(&mut self, candidate: &mut Candidate) -> Result<bool> {
         let mut remove = |candidate: &mut Candidate, range| {
             let mut program = candidate.program.clone();
             program.steps.drain(range);
@@ -285,19 +286,19 @@ impl Search<'_> {
 
     /// If the cost depends on a list, tries other last elements, because one element can change how the server executes the whole
     /// list. Half of these variants come from a client without permission.
-    fn vary_last_element(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>, String> {
+    fn vary_last_element(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>> {
         let (mut program, mut outcomes) = (candidate.program.clone(), Vec::new());
         let last_index = program.steps.len() - 1;
-        if let Step::Call(call @ Call { width: 1.., ending: None, .. }) = program.steps[last_index].clone()
+        if let Step::Call(call @ Call { width: 1.., last_element_seed: None, .. }) = program.steps[last_index].clone()
             && (candidate.has_timed_out
                 || self.try_replace(candidate, program.resized(Dimension::Width(last_index), 1), f64::MAX)?
                     < COST_RATIO_MIN)
         {
             for index in 0..LAST_ELEMENT_VARIANTS {
                 let mut call = call.clone();
-                call.ending = Some(rng.next_u64());
+                call.last_element_seed = Some(rng.next_u64());
                 if index >= LAST_ELEMENT_VARIANTS / 2 {
-                    (program.initial_state.has_auth, call.is_stranger) = (true, true);
+                    (program.initial_state.has_auth, call.is_anonymous) = (true, true);
                 }
                 program.steps[last_index] = Step::Call(call);
                 outcomes.extend(self.try_execute(&program, SURVEY_STEP_TIMEOUT)?);
@@ -310,7 +311,7 @@ impl Search<'_> {
     }
 
     /// Enlarges the program's sizes round-robin, so that no single one uses up the size limit of a request.
-    fn enlarge(&mut self, candidate: &mut Candidate) -> Result<(), String> {
+    fn enlarge(&mut self, candidate: &mut Candidate) -> Result<()> {
         let (mut growing, mut limited) = (candidate.program.dimensions(), Vec::new());
         while let Some((dimension, size)) = growing.pop() {
             let larger = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
@@ -339,7 +340,7 @@ impl Search<'_> {
     }
 
     /// Repeats the last request ever more often, as long as that brings it closer to the limit of some rule.
-    fn repeat(&mut self, program: &Program) -> Result<(), String> {
+    fn repeat(&mut self, program: &Program) -> Result<()> {
         let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.limit());
         let mut previous_loads = [0.0; Rule::ALL.len()];
         for repetitions in [1, 6, 36, 216, 1296] {

@@ -6,6 +6,7 @@ use std::io::{self, Seek};
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorate_base::Rng;
@@ -37,7 +38,7 @@ const FORK_TIME: Duration = Duration::from_millis(3);
 /// The number of keys in a state with large values, and the size of each value.
 const LARGE_VALUES: (usize, usize) = (20, 128 << 10);
 
-type Strategy = fn(&mut Search<'_>, &mut Rng) -> Result<(), String>;
+type Strategy = fn(&mut Search<'_>, &mut Rng) -> Result<()>;
 
 /// The ways to find the next input, and their shares of the time.
 const STRATEGIES: [(Strategy, u32); 4] = [
@@ -98,7 +99,7 @@ pub struct Search<'a> {
 
 impl Search<'_> {
     /// Runs the search for one protocol. Returns the number of findings.
-    pub fn run(args: &Args, protocol: Protocol) -> Result<usize, String> {
+    pub fn run(args: &Args, protocol: Protocol) -> Result<usize> {
         let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let (nodes, population, findings, children_time, executions) = Default::default();
         let sizes = SizeGenerator::from_source(args.size_max);
@@ -148,7 +149,7 @@ impl Search<'_> {
         has_found_bug || self.args.executions.map_or(is_out_of_time, |max| self.executions >= max)
     }
 
-    fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<(), String> {
+    fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<()> {
         let (mut parent, mut program) = self.population.select(rng);
         // Try this call in the state that another call builds.
         if rng.chance(0.3) {
@@ -173,7 +174,7 @@ impl Search<'_> {
         for (index, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate() {
             if starts_empty && let Step::Call(call) = step {
                 self.weights.charge(
-                    (call.protocol, call.nth),
+                    (call.protocol, call.index),
                     program.initial_state.keys == InitialKeys::Many,
                     cost.spent,
                 );
@@ -186,7 +187,7 @@ impl Search<'_> {
     }
 
     /// Reports the outcome's finding if it is new and can be reproduced.
-    pub fn confirm(&mut self, mut outcome: Outcome) -> Result<(), String> {
+    pub fn confirm(&mut self, mut outcome: Outcome) -> Result<()> {
         self.end_at_long_turn(&mut outcome);
         let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
         let Some(signature) =
@@ -247,7 +248,7 @@ impl Search<'_> {
         outcome.program.initial_state = program.initial_state;
         for report in reports {
             match report {
-                Report::Begun(step, name, sample) => {
+                Report::Started(step, name, sample) => {
                     outcome.program.steps.push(step);
                     outcome.costs.push(Cost { name, ..Cost::default() });
                     outcome.samples.push(sample);
@@ -360,7 +361,7 @@ impl Search<'_> {
         best
     }
 
-    fn record(&mut self, outcome: &Outcome, signature: &str) -> Result<(), String> {
+    fn record(&mut self, outcome: &Outcome, signature: &str) -> Result<()> {
         if let Some(Finding::Panic { message, .. }) = &outcome.finding {
             println!("  {message}");
         }
@@ -377,7 +378,7 @@ impl Search<'_> {
             signature.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
         let path = directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
         let result = std::fs::create_dir_all(directory).and_then(|()| self.write_recording(&outcome.program, &path));
-        result.map_err(|error| format!("cannot write {}: {error}; check --keep", path.display()))
+        result.map_err(|error| anyhow!("cannot write {}: {error}; check --keep", path.display()))
     }
 
     fn write_recording(&mut self, program: &Program, path: &Path) -> io::Result<()> {

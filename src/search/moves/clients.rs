@@ -1,5 +1,6 @@
 //! Clients that alternate between the two clusters: writers, lease holders and watchers.
 
+use anyhow::{Context, Result, bail};
 use quorate_base::{Nanos, Rng};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::protobuf::{bytes_field, fields, number_in, put_bytes, put_message, put_number};
@@ -97,14 +98,13 @@ impl Client {
         self.role = Role::Watcher;
     }
 
-    pub fn step(&mut self, now: Nanos, clusters: &mut [SimCluster; 2], oracle: &mut Oracle) -> Result<(), String> {
+    pub fn step(&mut self, now: Nanos, clusters: &mut [SimCluster; 2], oracle: &mut Oracle) -> Result<()> {
         if let Some((side, conn)) = self.connection {
             let received = clusters[side].receive(conn);
             let mut out = Vec::new();
             let mut keep_open = received.is_some();
-            for event in self.grpc.receive(&received.unwrap_or_default(), &mut out)? {
-                keep_open &=
-                    self.on_grpc_event(now, event, oracle).map_err(|error| format!("client {}: {error}", self.id))?;
+            for event in self.grpc.receive(&received.unwrap_or_default(), &mut out).map_err(anyhow::Error::msg)? {
+                keep_open &= self.on_grpc_event(now, event, oracle).with_context(|| format!("client {}", self.id))?;
             }
             let is_timed_out = |(pending, sent_at, _): &(PendingCall, Nanos, _)| {
                 !matches!(pending, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
@@ -212,7 +212,7 @@ impl Client {
     }
 
     /// Handles an event of the pending call and checks its result. Returns false if the client should close this connection.
-    fn on_grpc_event(&mut self, now: Nanos, event: GrpcEvent, oracle: &mut Oracle) -> Result<bool, String> {
+    fn on_grpc_event(&mut self, now: Nanos, event: GrpcEvent, oracle: &mut Oracle) -> Result<bool> {
         match (event, &mut self.pending) {
             (GrpcEvent::Message(_, response), Some((PendingCall::Watch, ..))) => self.on_events(&response, oracle),
             (GrpcEvent::Message(_, message), Some((.., response))) => {
@@ -226,7 +226,7 @@ impl Client {
                 if let Some((lease, expires_at)) = self.lease.take_if(|_| is_expired)
                     && now < expires_at
                 {
-                    return Err(format!("lease {lease:x} has ended {} ms early", expires_at.since(now).as_millis()));
+                    bail!("lease {lease:x} has ended {} ms early", expires_at.since(now).as_millis());
                 }
                 let (revision, expires_at) =
                     (number_in(bytes_field(&response, 1), 3), sent_at.plus(Nanos::from_millis(TTL_S * 1000)));
@@ -240,9 +240,7 @@ impl Client {
                     }
                     _ if code != 0 => {}
                     PendingCall::Read(min_revision) if revision < min_revision => {
-                        return Err(format!(
-                            "a read shows revision {revision}, but {min_revision} was acknowledged before it"
-                        ));
+                        bail!("a read shows revision {revision}, but {min_revision} was acknowledged before it");
                     }
                     PendingCall::Read(_) => oracle.count("reads answered"),
                     PendingCall::Grant => self.lease = Some((number_in(&response, 2), expires_at)),
@@ -260,7 +258,7 @@ impl Client {
         }
     }
 
-    fn on_events(&mut self, response: &[u8], oracle: &mut Oracle) -> Result<bool, String> {
+    fn on_events(&mut self, response: &[u8], oracle: &mut Oracle) -> Result<bool> {
         if number_in(response, 4) != 0 {
             // After a compaction, the watcher restarts from the current revision.
             self.revision = if number_in(response, 5) != 0 { 0 } else { self.revision };
@@ -277,7 +275,7 @@ impl Client {
         for group in events.chunk_by(|a, b| a.0 == b.0) {
             let revision = group[0].0;
             if self.revision != 0 && revision != self.revision + 1 {
-                return Err(format!("a watch has revision {revision} after {}", self.revision));
+                bail!("a watch has revision {revision} after {}", self.revision);
             }
             oracle.check_events(revision, &group.iter().map(|(_, change)| change.clone()).collect::<Vec<_>>())?;
             oracle.count("revisions watched");

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, anyhow, bail};
 use quorate_realms::kv::move_state::Phase;
 
 use super::TARGET;
@@ -35,14 +36,14 @@ impl Oracle {
 
     /// Checks that both clusters have the same revisions, without gaps. This implies that at most one cluster accepted each
     /// write.
-    pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<(), String> {
+    pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<()> {
         let move_state = clusters[TARGET].newest_state().kv().move_state();
         if let Some(error) = move_state
             .close_reason
             .as_ref()
             .or(move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref()))
         {
-            return Err(format!("the way back is closed, or the proof has failed: {error}"));
+            bail!("rollback is no longer possible, or a verification has failed: {error}");
         }
         self.is_target_open = clusters[TARGET].machines().all(|machine| machine.kv().move_state().phase != Phase::None);
         for (side, cluster) in clusters.iter().enumerate() {
@@ -52,11 +53,11 @@ impl Oracle {
             }
             if side == TARGET && move_state.loads > self.loads {
                 if kv.revision() < self.scanned_revisions[TARGET] {
-                    return Err(format!(
-                        "a load has taken the copy from revision {} back to {}",
+                    bail!(
+                        "a reload has moved the target from revision {} back to {}",
                         self.scanned_revisions[TARGET],
                         kv.revision()
-                    ));
+                    );
                 }
                 (self.loads, self.scanned_revisions[TARGET]) = (move_state.loads, kv.compact_revision());
             }
@@ -77,19 +78,19 @@ impl Oracle {
         Ok(())
     }
 
-    fn add(&mut self, revision: u64, changes: Vec<Change>) -> Result<(), String> {
+    fn add(&mut self, revision: u64, changes: Vec<Change>) -> Result<()> {
         if self.history.contains_key(&revision) {
             return self.check_events(revision, &changes);
         }
         let values: BTreeSet<&Vec<u8>> = changes.iter().filter_map(|(_, value)| value.as_ref()).collect();
         if let Some(value) = values.into_iter().find(|value| !self.values.insert((*value).clone())) {
-            return Err(format!("revision {revision} repeats the write of {}", value.escape_ascii()));
+            bail!("revision {revision} repeats the write of {}", value.escape_ascii());
         }
         self.history.insert(revision, changes);
         Ok(())
     }
 
-    pub fn check_events(&self, revision: u64, changes: &[Change]) -> Result<(), String> {
+    pub fn check_events(&self, revision: u64, changes: &[Change]) -> Result<()> {
         let describe = |changes: &[Change]| {
             let keys = changes.iter().take(3).map(|(key, value)| {
                 format!("{}={:?}", key.escape_ascii(), value.as_deref().map(String::from_utf8_lossy))
@@ -98,7 +99,7 @@ impl Oracle {
         };
         match self.history.get(&revision).map_or(&[][..], Vec::as_slice) {
             recorded if recorded == changes && !recorded.is_empty() => Ok(()),
-            recorded => Err(format!(
+            recorded => Err(anyhow!(
                 "revision {revision} has {} in one place, and {} in another",
                 describe(recorded),
                 describe(changes)
@@ -106,27 +107,27 @@ impl Oracle {
         }
     }
 
-    pub fn on_acknowledged(&mut self, revision: u64, value: &[u8]) -> Result<(), String> {
+    pub fn on_acknowledged(&mut self, revision: u64, value: &[u8]) -> Result<()> {
         self.count("writes acknowledged");
         self.acked_revision = self.acked_revision.max(revision);
         match self.history.get(&revision).into_iter().flatten().any(|(_, recorded)| recorded.as_deref() == Some(value))
         {
             true => Ok(()),
             false => {
-                Err(format!("the write of {} was acknowledged, but revision {revision} lacks it", value.escape_ascii()))
+                Err(anyhow!("the write of {} was acknowledged, but revision {revision} lacks it", value.escape_ascii()))
             }
         }
     }
 
     pub fn on_rejected(&mut self, value: Vec<u8>) {
-        self.count("writes refused");
+        self.count("writes rejected");
         self.rejected_values.insert(value);
     }
 
     /// Checks that no rejected write took effect, and returns the event counts.
-    pub fn finish(&mut self) -> Result<BTreeMap<&'static str, u64>, String> {
+    pub fn finish(&mut self) -> Result<BTreeMap<&'static str, u64>> {
         match self.rejected_values.intersection(&self.values).next() {
-            Some(value) => Err(format!("the write of {} was refused, and took effect", value.escape_ascii())),
+            Some(value) => Err(anyhow!("the write of {} was rejected, but took effect", value.escape_ascii())),
             None => Ok(std::mem::take(&mut self.counts)),
         }
     }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::Nanos;
 use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::Phase;
@@ -28,13 +29,13 @@ impl Outage {
 impl World<'_> {
     /// Runs the restore scenario. Requires the phase `Following` and stopped clients. The oracle is not used, because the two
     /// histories diverge here.
-    pub(super) fn restore_source(&mut self, outage: Outage) -> Result<(), String> {
+    pub(super) fn restore_source(&mut self, outage: Outage) -> Result<()> {
         self.record(format!("restores with the outage {outage:?}"), ());
         let backup = self.clusters[SOURCE].back_up();
         self.put_on_source("before the restore")?;
         self.wait_for("the copy of a write", None, |world| world.has_key("before the restore"))?;
 
-        let leader = self.clusters[TARGET].leader().ok_or("the new cluster has no leader")?;
+        let leader = self.clusters[TARGET].leader().context("the target cluster has no leader")?;
         let kill = |node| Fault::Kill { side: TARGET, node };
         let faults = match outage {
             Outage::LostLink => vec![Fault::Disconnect],
@@ -55,7 +56,7 @@ impl World<'_> {
         self.movers.frozen_node = None;
 
         let is_leading = |world: &World<'_>| world.move_state().phase == Phase::Leading;
-        self.wait_for("a failed proof", Some(SWITCH), |world| {
+        self.wait_for("a failed verification", Some(SWITCH), |world| {
             is_leading(world)
                 || world.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_some())
         })?;
@@ -68,7 +69,7 @@ impl World<'_> {
         }
         match keys.iter().find(|key| !self.has_key(key)) {
             Some(key) => {
-                Err(format!("the switch has lost the key `{key}`, which the restored cluster had acknowledged"))
+                Err(anyhow!("the switch has lost the key `{key}`, which the restored cluster had acknowledged"))
             }
             None => Ok(()),
         }
@@ -78,7 +79,7 @@ impl World<'_> {
         self.clusters[TARGET].newest_state().kv().read_view().record(key.as_bytes()).is_some()
     }
 
-    fn step_without_clients(&mut self) -> Result<(), String> {
+    fn step_without_clients(&mut self) -> Result<()> {
         self.now = self.now.plus(Nanos::from_millis(1));
         self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
         self.movers.step(self.now, &mut self.clusters);
@@ -86,16 +87,11 @@ impl World<'_> {
     }
 
     /// Repeats the command, if any, until the goal is reached.
-    fn wait_for(
-        &mut self,
-        goal: &str,
-        command: Option<MoveCommand>,
-        is_reached: impl Fn(&Self) -> bool,
-    ) -> Result<(), String> {
+    fn wait_for(&mut self, goal: &str, command: Option<MoveCommand>, is_reached: impl Fn(&Self) -> bool) -> Result<()> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
             if self.now > deadline {
-                return Err(format!("the restore has timed out waiting for {goal}: {:#}", self.movers.report()));
+                bail!("the restore has timed out waiting for {goal}: {:#}", self.movers.report());
             }
             if let Some(command) = command.filter(|_| self.now.as_millis().is_multiple_of(50)) {
                 self.send_command(command);
@@ -107,8 +103,8 @@ impl World<'_> {
 
     /// Writes a key to the source, without retries. A retry could create a second version of a key that the target lacks, which
     /// would reveal the restore to the mover too easily.
-    fn put_on_source(&mut self, key: &str) -> Result<(), String> {
-        self.wait_for("a leader of the old cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
+    fn put_on_source(&mut self, key: &str) -> Result<()> {
+        self.wait_for("a leader of the source cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
         (0..200).try_for_each(|_| self.step_without_clients())?;
         let (conn, mut grpc) = (self.clusters[SOURCE].connect(1, Port::Etcd), GrpcClient::default());
         let mut out = grpc.connect();
@@ -117,13 +113,15 @@ impl World<'_> {
         self.clusters[SOURCE].send(conn, &out);
         for _ in 0..TIMEOUT.as_millis() {
             self.step_without_clients()?;
-            let events = grpc.receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)?;
+            let events = grpc
+                .receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)
+                .map_err(anyhow::Error::msg)?;
             if events.iter().any(|events| matches!(events, GrpcEvent::Ended(_, 0, _))) {
                 self.clusters[SOURCE].close(conn);
                 return Ok(());
             }
         }
-        Err(format!("the old cluster does not accept the key `{key}`"))
+        Err(anyhow!("the source cluster does not accept the key `{key}`"))
     }
 }
 
@@ -138,7 +136,7 @@ mod tests {
             let mut stats = Stats::new();
             let mut world = World::new(1, false, &mut stats)?;
             world.put_on_source("in the backup")?;
-            world.wait_for("a proof", Some(MoveCommand::Start { restart: false }), |world| {
+            world.wait_for("a verification", Some(MoveCommand::Start { restart: false }), |world| {
                 world.move_state().verification.is_some()
             })?;
             world.restore_source(outage)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use quorate_base::Rng;
 use quorate_calls::{Dictionary, RandomClient, ResponseCounts};
 
@@ -89,7 +90,7 @@ impl Connection {
     }
 
     /// Reads and checks the server's output. Returns false if the connection has ended.
-    pub fn read(&mut self, cluster: &mut dyn Cluster, scanner: &Scanner) -> Result<bool, String> {
+    pub fn read(&mut self, cluster: &mut dyn Cluster, scanner: &Scanner) -> Result<bool> {
         let Some(bytes) = cluster.receive(self.conn) else { return Ok(false) };
         if bytes.is_empty() {
             return Ok(true);
@@ -100,10 +101,10 @@ impl Connection {
         cluster.send(self.conn, &out);
         self.raw.extend(bytes);
         if let Err(text) = scanner.scan(&mut self.raw).and_then(|()| scanner.scan(&mut self.decoded)) {
-            return Err(format!("a client has received a secret: {text}\n{}", self.describe()));
+            bail!("a client has received a secret: {text}\n{}", self.describe());
         }
         if self.plan.protocol == Protocol::Peer && self.response_counts().accepted > 0 {
-            return Err(format!("the request of a removed member was accepted\n{}", self.describe()));
+            bail!("the request of a removed member was accepted\n{}", self.describe());
         }
         Ok(is_open)
     }

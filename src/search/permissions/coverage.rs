@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use anyhow::{Result, bail};
+
 use super::connection::{CloseMode, Connection};
 use super::fixture::Role;
 use super::protocols::Protocol;
@@ -41,7 +43,7 @@ impl Coverage {
     }
 
     /// Fails unless every call has been sent.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<()> {
         for (protocol, names) in &self.all_calls {
             let is_sent = |name| {
                 self.rows
@@ -49,7 +51,7 @@ impl Coverage {
                     .any(|((row_protocol, _), row)| row_protocol == protocol && row.names.contains::<String>(name))
             };
             if let Some(name) = names.iter().find(|&name| !is_sent(name)) {
-                return Err(format!("no {protocol:?} client has sent {name}; check its generator"));
+                bail!("no {protocol:?} client has sent {name}; check its generator");
             }
         }
         Ok(())
@@ -58,7 +60,7 @@ impl Coverage {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "protocol client         calls      sent  accepted   refused connections  hang-ups")?;
+        writeln!(f, "protocol client         calls      sent  accepted  rejected connections   aborted")?;
         for ((protocol, role), Row { names, sent, accepted, rejected, connections, disconnects }) in &self.rows {
             let calls = format!("{}/{}", names.len(), self.all_calls[protocol].len());
             let [protocol, role] = [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use serde_json::json;
 
 use super::fixture::{PRIVATE_ZONE, VOLATILE};
@@ -31,7 +32,7 @@ pub struct ExpiringKey {
 impl ExpiringKey {
     /// Creates the key with its lease or session. `id` must be hard to guess, because any user may revoke a lease that has no key
     /// yet.
-    pub fn new(owner: &mut Owner<'_>, realm: Realm, id: u64) -> Result<ExpiringKey, String> {
+    pub fn new(owner: &mut Owner<'_>, realm: Realm, id: u64) -> Result<ExpiringKey> {
         let id = id >> 1;
         let name = format!("{PRIVATE_ZONE}/{VOLATILE}-{id:x}");
         let ttl = match realm {
@@ -65,10 +66,10 @@ impl ExpiringKey {
 
     /// Whether the key is absent from `state`. The caller must have read `state` at or after `time`. Fails if the key still
     /// exists although its expiry was overdue at `time`.
-    pub fn has_expired(&self, state: &State, time: Duration) -> Result<bool, String> {
+    pub fn has_expired(&self, state: &State, time: Duration) -> Result<bool> {
         let ExpiringKey { realm, name, ttl, started_at } = self;
         match state.contains(*realm, name) {
-            true if time > *started_at + *ttl => Err(format!(
+            true if time > *started_at + *ttl => Err(anyhow!(
                 "a protected lease or session was kept alive: {realm:?} {name} still exists after {:.1?}, the limit is {ttl:?}",
                 time - *started_at
             )),

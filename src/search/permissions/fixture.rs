@@ -1,6 +1,7 @@
 //! The users, permissions and data with which a search starts. Permissions are granted on zones, which are name prefixes. Every
 //! protocol has the same zones.
 
+use anyhow::{Result, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_calls::Account;
 use quorate_realms::tree::jute::Write;
@@ -118,7 +119,7 @@ fn keys() -> Vec<String> {
 
 impl Owner<'_> {
     /// Creates the users and the data, enables authentication, and removes the last initial member.
-    pub fn set_up(&mut self) -> Result<(), String> {
+    pub fn set_up(&mut self) -> Result<()> {
         self.set_up_consul()?;
         self.set_up_zk()?;
         self.set_up_etcd()?;
@@ -129,11 +130,11 @@ impl Owner<'_> {
         self.cluster.kill(INITIAL_NODES);
         match as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len() {
             3 => Ok(()),
-            count => Err(format!("the cluster has {count} members after the removal of node {INITIAL_NODES}")),
+            count => Err(anyhow!("the cluster has {count} members after the removal of node {INITIAL_NODES}")),
         }
     }
 
-    fn set_up_etcd(&mut self) -> Result<(), String> {
+    fn set_up_etcd(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload, Role::Owner] {
             let Account { name, secret } = role.account();
             self.etcd("auth/user/add", json!({ "name": name, "hashedPassword": password_hash(&secret) }))?;
@@ -165,12 +166,12 @@ impl Owner<'_> {
     }
 
     /// Writes a secret into an etcd key.
-    pub fn put(&mut self, key: &str, lease: u64) -> Result<(), String> {
+    pub fn put(&mut self, key: &str, lease: u64) -> Result<()> {
         let put = json!({ "key": base64(key), "value": base64(secret_of(key)), "lease": lease.to_string() });
         self.etcd("kv/put", put).map(drop)
     }
 
-    fn set_up_consul(&mut self) -> Result<(), String> {
+    fn set_up_consul(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload] {
             let Account { name, secret } = role.account();
             let mut rules = String::from(if role == Role::Tenant { TENANT_RULES } else { "" });
@@ -210,7 +211,7 @@ impl Owner<'_> {
         Ok(())
     }
 
-    fn register(&mut self, node: &str, service: &str, port: u16) -> Result<(), String> {
+    fn register(&mut self, node: &str, service: &str, port: u16) -> Result<()> {
         let secret = secret_of(service);
         let registration = json!({
             "Node": node, "Address": "127.0.0.2", "NodeMeta": { "note": secret_of(node) },
@@ -221,7 +222,7 @@ impl Owner<'_> {
     }
 
     /// Creates a Consul session and a key that is deleted when the session ends.
-    pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<(), String> {
+    pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<()> {
         let secret = secret_of(node);
         let session = json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
         let session = self.consul("PUT", "session/create", session)?;
@@ -229,7 +230,7 @@ impl Owner<'_> {
         self.consul("PUT", &path, Value::from(secret)).map(drop)
     }
 
-    fn set_up_zk(&mut self) -> Result<(), String> {
+    fn set_up_zk(&mut self) -> Result<()> {
         keys()
             .iter()
             .map(String::as_str)
@@ -239,25 +240,25 @@ impl Owner<'_> {
         for path in ["/zookeeper/quota", "/zookeeper", "/"] {
             let mut record = zk_acl("");
             record.put_i32(-1);
-            self.zk(op::SET_ACL, path, &record)?.map_err(|code| format!("setACL of {path} failed with code {code}"))?;
+            self.zk(op::SET_ACL, path, &record)?.map_err(|code| anyhow!("setACL of {path} failed with code {code}"))?;
         }
         Ok(())
     }
 
     /// Creates a znode that holds a secret.
-    pub fn create(&mut self, name: &str, is_ephemeral: bool) -> Result<(), String> {
+    pub fn create(&mut self, name: &str, is_ephemeral: bool) -> Result<()> {
         let mut record = Vec::new();
         record.put_bytes(secret_of(name).as_bytes());
         record.extend(zk_acl(name));
         record.put_i32(is_ephemeral.into());
         match self.zk(op::CREATE, &format!("/{name}"), &record)? {
             Ok(_) | Err(code::NODE_EXISTS) => Ok(()),
-            Err(code) => Err(format!("the creation of /{name} failed with code {code}")),
+            Err(code) => Err(anyhow!("the creation of /{name} failed with code {code}")),
         }
     }
 
     /// Writes secrets in every protocol, which triggers the clients' watches and blocking queries.
-    pub fn trigger_watches(&mut self, round: u16) -> Result<(), String> {
+    pub fn trigger_watches(&mut self, round: u16) -> Result<()> {
         for zone in [PRIVATE_ZONE, READ_ONLY_ZONE] {
             let secret = secret_of(zone);
             let name = format!("{zone}/{VOLATILE}-{secret}");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use quorate_calls::responses::format_request;
 use quorate_doors::zk::wire::{write_frame, xid};
 use quorate_realms::tree::jute::{Reader, Write};
@@ -37,7 +38,7 @@ impl<'a> Owner<'a> {
     }
 
     /// Logs in at the etcd port.
-    pub fn log_in(&mut self) -> Result<(), String> {
+    pub fn log_in(&mut self) -> Result<()> {
         let account = Role::Owner.account();
         let response = self.etcd("auth/authenticate", json!({ "name": account.name, "password": account.secret }))?;
         self.etcd_token = format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default());
@@ -45,12 +46,12 @@ impl<'a> Owner<'a> {
     }
 
     /// Calls the etcd gateway. `path` follows `/v3/`.
-    pub fn etcd(&mut self, path: &str, body: Value) -> Result<Value, String> {
+    pub fn etcd(&mut self, path: &str, body: Value) -> Result<Value> {
         self.http(Port::Etcd, &format_request("POST", &format!("/v3/{path}"), &self.etcd_token, &body.to_string()))
     }
 
     /// Calls Consul's API. `path` follows `/v1/`.
-    pub fn consul(&mut self, method: &str, path: &str, body: Value) -> Result<Value, String> {
+    pub fn consul(&mut self, method: &str, path: &str, body: Value) -> Result<Value> {
         let token = format!("X-Consul-Token: {}\r\n", Role::Owner.account().secret);
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token, &body))
@@ -58,7 +59,7 @@ impl<'a> Owner<'a> {
 
     /// Sends an HTTP request and returns the JSON response. Returns null if the object is missing, or if an earlier attempt has
     /// already created it.
-    fn http(&mut self, port: Port, request: &str) -> Result<Value, String> {
+    fn http(&mut self, port: Port, request: &str) -> Result<Value> {
         let result = self.exchange(port, &[], request.as_bytes(), |mut input| {
             let response = take_response(&mut input, 1 << 30).ok()??;
             let body = String::from_utf8_lossy(&response.body);
@@ -66,16 +67,14 @@ impl<'a> Owner<'a> {
                 200 => Ok(serde_json::from_str(&body).unwrap_or_default()),
                 404 => Ok(Value::Null),
                 _ if body.contains("already exists") => Ok(Value::Null),
-                status => Err(format!("{status} {body}")),
+                status => Err(anyhow!("{status} {body}")),
             })
         });
-        result.map_err(|error| {
-            format!("the owner's request {} failed: {error}", request.lines().next().unwrap_or_default())
-        })
+        result.with_context(|| format!("the owner's request {} failed", request.lines().next().unwrap_or_default()))
     }
 
     /// Sends a ZooKeeper request, whose record is `path` and then `rest`. Returns the response's record or its error code.
-    pub fn zk(&mut self, operation: i32, path: &str, rest: &[u8]) -> Result<Result<Vec<u8>, i32>, String> {
+    pub fn zk(&mut self, operation: i32, path: &str, rest: &[u8]) -> Result<Result<Vec<u8>, i32>> {
         let request = frame(|out| {
             out.put_i32(XID);
             out.put_i32(operation);
@@ -91,7 +90,7 @@ impl<'a> Owner<'a> {
                 }
             }
         });
-        result.map_err(|error| format!("the owner's ZooKeeper request {operation} for {path} failed: {error}"))
+        result.with_context(|| format!("the owner's ZooKeeper request {operation} for {path} failed"))
     }
 
     /// Closes the connection to this port, so that the next request reconnects to the next member. A ZooKeeper session is left to
@@ -108,8 +107,8 @@ impl<'a> Owner<'a> {
         port: Port,
         handshake: &[u8],
         request: &[u8],
-        parse: impl Fn(&[u8]) -> Option<Result<T, String>>,
-    ) -> Result<T, String> {
+        parse: impl Fn(&[u8]) -> Option<Result<T>>,
+    ) -> Result<T> {
         let deadline = self.cluster.now() + REQUEST_TIMEOUT;
         loop {
             let conn = *self.conns.entry(port).or_insert_with(|| {
@@ -123,12 +122,12 @@ impl<'a> Owner<'a> {
             let result = loop {
                 self.cluster.wait(Duration::from_micros(200))?;
                 match self.cluster.receive(conn) {
-                    None => break Err("the connection has ended".into()),
+                    None => break Err(anyhow!("the connection has ended")),
                     Some(bytes) => input.extend(bytes),
                 }
                 match parse(&input) {
                     Some(result) => break result,
-                    None if self.cluster.now() > sent_at + ATTEMPT_TIMEOUT => break Err("no response".into()),
+                    None if self.cluster.now() > sent_at + ATTEMPT_TIMEOUT => break Err(anyhow!("no response")),
                     None => {}
                 }
             };

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use clap::ValueEnum;
 use quorate_base::Rng;
 use quorate_pipeline::peer::DirKey;
@@ -54,7 +55,7 @@ impl<'a> Search<'a> {
         coverage: &'a mut Coverage,
         seed: u64,
         selected_protocols: &[Protocol],
-    ) -> Result<Search<'a>, String> {
+    ) -> Result<Search<'a>> {
         let removed_key = cluster.dir_key(INITIAL_NODES)?;
         let mut protocols = Vec::new();
         for &protocol in if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols } {
@@ -65,7 +66,7 @@ impl<'a> Search<'a> {
             }
         }
         if protocols.is_empty() {
-            return Err("a simulated cluster has no admin port; pass --server".into());
+            bail!("a simulated cluster has no admin port; pass --server");
         }
         let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
         owner.set_up()?;
@@ -94,7 +95,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    pub fn run_round(&mut self) -> Result<(), String> {
+    pub fn run_round(&mut self) -> Result<()> {
         // Use longer rounds with real processes, because their checks take longer.
         self.send_for(if self.owner.cluster.is_simulated() { ROUND_DURATION } else { 2 * ROUND_DURATION })?;
         self.rounds = self.rounds.wrapping_add(1);
@@ -108,7 +109,7 @@ impl<'a> Search<'a> {
     }
 
     /// Kills and restarts a member while the clients keep sending requests.
-    pub fn restart(&mut self) -> Result<(), String> {
+    pub fn restart(&mut self) -> Result<()> {
         let node = *self.rng.pick(&MEMBERS);
         self.owner.cluster.kill(node);
         self.send_for(ROUND_DURATION / 4)?;
@@ -118,7 +119,7 @@ impl<'a> Search<'a> {
     }
 
     /// Closes all connections, checks the state once more, and returns the digest on which all members agree.
-    pub fn finish(mut self) -> Result<u128, String> {
+    pub fn finish(mut self) -> Result<u128> {
         self.active.append(&mut self.watching);
         std::mem::take(&mut self.active).into_iter().for_each(|connection| self.close(connection));
         self.owner.cluster.wait(ROUND_DURATION / 4)?;
@@ -126,11 +127,11 @@ impl<'a> Search<'a> {
         let digests = self.owner.cluster.digests(&MEMBERS)?;
         match digests.iter().all(|digest| *digest == digests[0]) {
             true => Ok(digests[0]),
-            false => Err(format!("the members have different digests: {digests:032x?}")),
+            false => Err(anyhow!("the members have different digests: {digests:032x?}")),
         }
     }
 
-    fn send_for(&mut self, duration: Duration) -> Result<(), String> {
+    fn send_for(&mut self, duration: Duration) -> Result<()> {
         let deadline = self.owner.cluster.now() + duration;
         while self.owner.cluster.now() < deadline {
             while self.active.len() < CONNECTIONS {
@@ -175,7 +176,7 @@ impl<'a> Search<'a> {
         self.active.push(Connection::open(self.owner.cluster, plan, client));
     }
 
-    fn read(&mut self, connection: &mut Connection) -> Result<bool, String> {
+    fn read(&mut self, connection: &mut Connection) -> Result<bool> {
         connection.read(self.owner.cluster, &self.scanners[usize::from(connection.plan.role == Role::Tenant)])
     }
 
@@ -184,16 +185,16 @@ impl<'a> Search<'a> {
         self.coverage.record(connection);
     }
 
-    fn check(&mut self) -> Result<(), String> {
+    fn check(&mut self) -> Result<()> {
         let time = self.owner.cluster.now();
         let state = State::read(&mut self.owner)?;
         state.compare(&self.state)?;
         if let Some(key) = state.key_with_value(INTRUDER) {
-            return Err(format!("a client without rights has written {key}"));
+            bail!("a client without permissions has written {key}");
         }
         if state.term != self.state.term {
             if self.owner.cluster.is_simulated() && !self.has_restarted {
-                return Err("the clients have caused an election".into());
+                bail!("the clients have caused an election");
             }
             self.expiring.iter_mut().for_each(|expiring| expiring.restart(self.owner.cluster.now()));
         }

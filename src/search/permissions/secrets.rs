@@ -1,5 +1,6 @@
 //! The planted secrets, and the scanner that finds them in responses.
 
+use anyhow::{Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_wire::protobuf::put_varint;
 use regex::bytes::Regex;
@@ -41,12 +42,12 @@ impl Scanner {
         self.0.is_match(bytes)
     }
 
-    /// Returns an error with the surrounding text if `input` contains a secret. Otherwise keeps only the last `OVERLAP` bytes of
+    /// Fails with the surrounding text if `input` contains a secret. Otherwise keeps only the last `OVERLAP` bytes of
     /// `input`, for the next scan.
-    pub fn scan(&self, input: &mut Vec<u8>) -> Result<(), String> {
+    pub fn scan(&self, input: &mut Vec<u8>) -> Result<()> {
         if let Some(hit) = self.0.find(input) {
             let context = hit.start().saturating_sub(60)..input.len().min(hit.end() + 40);
-            return Err(input[context].escape_ascii().to_string());
+            bail!("{}", input[context].escape_ascii());
         }
         input.drain(..input.len().saturating_sub(OVERLAP));
         Ok(())

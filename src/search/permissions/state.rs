@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use quorate_calls::Dictionary;
@@ -90,7 +91,7 @@ fn zone_of(names: &[&str]) -> Option<Zone> {
 }
 
 impl State {
-    pub fn read(owner: &mut Owner<'_>) -> Result<State, String> {
+    pub fn read(owner: &mut Owner<'_>) -> Result<State> {
         let mut state = State::default();
         state.read_catalog(owner)?;
         owner.disconnect(Port::Zk);
@@ -105,7 +106,7 @@ impl State {
         self.objects.insert(id, Object { realm, zone, names, numbers: numbers.to_vec(), content });
     }
 
-    fn read_kv(&mut self, owner: &mut Owner<'_>) -> Result<(), String> {
+    fn read_kv(&mut self, owner: &mut Owner<'_>) -> Result<()> {
         let response = owner.etcd("kv/range", json!({ "key": base64([0]), "range_end": base64([0]) }))?;
         self.term = as_number(&response["header"]["raft_term"]);
         for record in as_list(&response["kvs"]) {
@@ -132,7 +133,7 @@ impl State {
         Ok(())
     }
 
-    fn read_catalog(&mut self, owner: &mut Owner<'_>) -> Result<(), String> {
+    fn read_catalog(&mut self, owner: &mut Owner<'_>) -> Result<()> {
         let mut get = |path: &str| owner.consul("GET", path, Value::Null);
         for (path, ids, zones) in CONSUL_LISTS {
             self.add_rows(path, &get(path)?, ids, zones);
@@ -168,7 +169,7 @@ impl State {
         }
     }
 
-    fn read_tree(&mut self, owner: &mut Owner<'_>, path: &str) -> Result<(), String> {
+    fn read_tree(&mut self, owner: &mut Owner<'_>, path: &str) -> Result<()> {
         let Some(zone) = zone_of(&[&path[1..]]) else { return Ok(()) };
         let Ok(record) = owner.zk(op::GET_DATA, path, &[0])? else { return Ok(()) };
         let mut record = Reader::new(&record);
@@ -193,13 +194,13 @@ impl State {
     }
 
     /// Fails if a protected object was created, changed or deleted.
-    pub fn compare(&self, before: &State) -> Result<(), String> {
+    pub fn compare(&self, before: &State) -> Result<()> {
         let (old, new) = (before.protected(), self.protected());
         let Some(id) = old.keys().chain(new.keys()).find(|id| old.get(*id) != new.get(*id)) else {
             return Ok(());
         };
         let [old, new] = [&old, &new].map(|objects| objects.get(id).unwrap_or(&"(absent)"));
-        Err(format!("protected state has changed: {id}\n  before: {old}\n  after: {new}"))
+        Err(anyhow!("protected state has changed: {id}\n  before: {old}\n  after: {new}"))
     }
 
     /// Whether a key or znode of this name exists.
