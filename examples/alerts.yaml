@@ -4,59 +4,59 @@
 groups:
   - name: quorate
     rules:
-      - alert: QuorateNobodyLeads
-        expr: sum by (job) (quorate_leads) == 0 or absent(quorate_leads)
+      - alert: QuorateNoLeader
+        expr: sum by (job) (quorate_is_leader) == 0 or absent(quorate_is_leader)
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }} has no leader: nothing can be written"
-          runbook: docs/alarms.md#quoratenobodyleads
+          runbook: docs/alarms.md#quoratenoleader
 
-      - alert: QuorateMemberSilent
-        expr: up == 0 and on (job) group by (job) (quorate_leads)
+      - alert: QuorateMemberDown
+        expr: up == 0 and on (job) group by (job) (quorate_is_leader)
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          runbook: docs/alarms.md#quoratemembersilent
+          summary: "{{ $labels.instance }} is down"
+          runbook: docs/alarms.md#quoratememberdown
 
-      - alert: QuorateRestartsOften
-        expr: changes(quorate_life[15m]) > 2
+      - alert: QuorateFrequentRestarts
+        expr: changes(quorate_boot_count[15m]) > 2
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has been started {{ $value }} times in a quarter of an hour"
-          runbook: docs/alarms.md#quoraterestartsoften
+          runbook: docs/alarms.md#quoratefrequentrestarts
 
-      - alert: QuorateElectsOften
-        expr: sum by (job) (increase(quorate_elections[15m])) > 5
+      - alert: QuorateFrequentElections
+        expr: sum by (job) (increase(quorate_elections_total[15m])) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }} keeps changing its leader"
-          runbook: docs/alarms.md#quorateelectsoften
+          runbook: docs/alarms.md#quoratefrequentelections
 
-      - alert: QuorateMembersCutOff
+      - alert: QuoratePeerUnreachable
         expr: quorate_peer_links_up < quorate_peer_links
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not reach all other members"
-          runbook: docs/alarms.md#quoratememberscutoff
+          runbook: docs/alarms.md#quoratepeerunreachable
 
-      - alert: QuorateLagsBehind
+      - alert: QuorateApplyLag
         expr: (max by (job) (quorate_commit_index) - on (job) group_right () quorate_applied_index) > 10000
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} batches behind"
-          runbook: docs/alarms.md#quoratelagsbehind
+          runbook: docs/alarms.md#quorateapplylag
 
-      - alert: QuorateRefusesData
-        expr: quorate_disk_refuses == 1
+      - alert: QuorateWritesRejected
+        expr: quorate_disk_rejects_writes == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} refuses writes that add data: no majority has disk space for them"
-          runbook: docs/alarms.md#quoraterefusesdata
+          summary: "{{ $labels.job }} rejects writes that add data: no majority has disk space for them"
+          runbook: docs/alarms.md#quoratewritesrejected
 
       - alert: QuorateStateNearlyFull
         expr: quorate_state_bytes > 0.8 * quorate_state_max_bytes
@@ -76,8 +76,8 @@ groups:
 
       - alert: QuorateDiskDamaged
         expr: >-
-          quorate_unknown_slots > 0 or quorate_bad_supers > 0 or increase(quorate_repairs[1d]) > 0
-          or quorate_checkpoint_damaged_strips > 0 or increase(quorate_checkpoint_repaired_leaves_total[1d]) > 0
+          quorate_damaged_batches > 0 or quorate_damaged_superblocks > 0 or increase(quorate_repaired_batches_total[1d]) > 0
+          or quorate_checkpoint_damaged_extents > 0 or increase(quorate_checkpoint_repaired_leaves_total[1d]) > 0
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} has lost or corrupted data"
@@ -91,9 +91,9 @@ groups:
           summary: "{{ $labels.instance }} is near its connection limit"
           runbook: docs/alarms.md#quorateconnectionsnearlyfull
 
-      - alert: QuorateCertificateEnds
-        expr: quorate_certificate_ends_seconds - time() < 14 * 86400
+      - alert: QuorateCertificateExpiring
+        expr: quorate_certificate_expiry_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          runbook: docs/alarms.md#quoratecertificateends
+          runbook: docs/alarms.md#quoratecertificateexpiring

@@ -125,7 +125,7 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     drop(server);
     let (mut server, mut client) = Server::start(&data, &[]);
     check(&mut client, 20);
-    assert_eq!((counter(server.admin, "missing_leaves"), counter(server.admin, "blocking_reads")), (0, 0));
+    assert_eq!((counter(server.admin, "disk_only_leaves"), counter(server.admin, "blocking_reads")), (0, 0));
 
     // A clean shutdown leaves nothing to replay, and a snapshot can be built from the data directory alone.
     signal(server.child.id() as i32, libc::SIGTERM);
@@ -171,7 +171,7 @@ fn restore_into_small_memory(snapshot: &Path, data: &Path) {
         check(&mut client, rewritten);
         write(&mut client, 20..KEYS, 1);
         assert!(request_bytes(server.admin, "GET", "/snapshot").len() > (KEYS as usize) << 19);
-        assert!(counter(server.admin, "missing_leaves") > u64::from(KEYS) / 2);
+        assert!(counter(server.admin, "disk_only_leaves") > u64::from(KEYS) / 2);
         let status = fs::read_to_string(format!("/proc/{}/status", server.child.id())).unwrap();
         let peak =
             status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse::<u64>().ok());
@@ -205,7 +205,7 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
         make_checkpoint(admin(leader), admin(leader));
     }
     cluster.restart(follower);
-    let has_fetched = || get(admin(follower), "/metrics").contains("\nquorate_installs 1\n").then_some(());
+    let has_fetched = || get(admin(follower), "/metrics").contains("\nquorate_state_transfers_total 1\n").then_some(());
     poll_until(TIMEOUT, has_fetched).unwrap_or_else(|| panic!("{}", cluster.log_of(follower)));
     let received = counter(admin(follower), "received_bytes");
     assert!(received < 50 << 20, "twenty values and the history took {received} bytes");

@@ -36,7 +36,10 @@ fn the_log_recycles_its_space_on_a_small_disk() {
         writers.time_to_ack(TIMEOUT);
         std::thread::sleep(Duration::from_millis(500));
         let status = cluster.node(1).status().expect("it answers");
-        assert!(disk(&status, "bound") < 200 << 20 && disk(&status, "taken") <= disk(&status, "bound"), "{status}");
+        assert!(
+            disk(&status, "limit_bytes") < 200 << 20 && disk(&status, "used_bytes") <= disk(&status, "limit_bytes"),
+            "{status}"
+        );
         log_mib = status["last"].as_u64().unwrap() >> 6;
     }
     cluster.set_step("starting it again");
@@ -77,7 +80,7 @@ fn full_disks_reject_only_new_data() {
     let mut second_zk = ZooKeeper::connect(&cluster);
     assert_eq!(second_zk.delete("/before"), 0);
     let leader = cluster.node(cluster.leader()).status().unwrap();
-    assert_eq!(leader["disk"]["refuses"], true, "{leader}");
+    assert_eq!(leader["disk"]["rejects_writes"], true, "{leader}");
 
     cluster.set_step("starting on full disks");
     cluster.kill(&[1, 2, 3]);

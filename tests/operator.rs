@@ -372,7 +372,7 @@ fn metrics_are_in_prometheus_text_format() {
         ("quorate_commit_index", 1.0),
         ("quorate_edge_writes_pending_max", 1.0),
         ("quorate_edge_connections_max", 1.0),
-        ("quorate_lane_parcels_max", 100.0),
+        ("quorate_queue_capacity", 100.0),
         ("quorate_peer_outbox_bytes_max", 0.0),
         ("quorate_loop_connections_max", 1.0),
         ("quorate_loop_disk_writes_total", 10.0),

@@ -146,7 +146,7 @@ fn each_call_requires_its_permission() {
 
     let (_, metrics) = request(addr, &authority.ca, callers[3].credentials.as_ref(), "GET /metrics");
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
-    assert!(metrics.contains("quorate_certificate_ends_seconds{what=\"certificate\",file="), "{metrics}");
+    assert!(metrics.contains("quorate_certificate_expiry_seconds{kind=\"certificate\",file="), "{metrics}");
 
     let calls = ENDPOINTS.iter().map(|call| (call.name.replace("ID", "9"), call.permission));
     let pages = COMMANDS.iter().map(|(name, _, permission)| (format!("GET /commands/{name}"), Some(*permission)));
@@ -159,14 +159,14 @@ fn each_call_requires_its_permission() {
             let case = format!("{call} by {}: {code} {body}", caller.subject);
             let log = node.read_log();
             let line = |result: &str| {
-                let line = format!("audit who=\"{}\" from=127.0.0.1:", caller.subject);
-                let rest = format!(" door=admin what=\"{call}\" result={result}");
+                let line = format!("audit user=\"{}\" from=127.0.0.1:", caller.subject);
+                let rest = format!(" protocol=admin action=\"{call}\" result={result}");
                 log.lines().any(|output| output.contains(&line) && output.contains(&rest))
             };
             if !is_allowed {
                 let key = permission.unwrap().config_key();
                 assert!(code == 403 && body.contains(key) && body.len() < 400, "{case}");
-                assert!(!body.contains("\"node\"") && line("refused"), "{case}");
+                assert!(!body.contains("\"node\"") && line("denied"), "{case}");
                 continue;
             }
             assert_ne!(code, 403, "{case}");
@@ -186,7 +186,7 @@ fn each_call_requires_its_permission() {
     let config = tls::client_config(&authority.ca, Some((&foreign_cert.cert, &foreign_cert.key))).unwrap();
     let mut socket = Socket::new(TcpStream::connect(addr).unwrap(), "127.0.0.1", Some(&config)).unwrap();
     let _ = socket.write_all(b"GET /status HTTP/1.1\r\n\r\n").and_then(|()| socket.read(&mut [0; 64]));
-    let is_logged = || node.read_log().contains("what=\"TLS handshake\" result=refused").then_some(());
+    let is_logged = || node.read_log().contains("action=\"TLS handshake\" result=denied").then_some(());
     poll_until(TIMEOUT, is_logged).expect("a line for it");
 
     // The tools' errors state the caller's identity and the configuration key that grants the missing permission.

@@ -78,13 +78,13 @@ fn a_removed_member_cannot_remove_others() {
     }
     assert_eq!(members_of(&cluster, 1).len(), 2);
     let log = cluster.log_of(1);
-    assert!(log.contains("result=refused why=\"the configuration does not record its key\""), "{log}");
+    assert!(log.contains("result=denied reason=\"the configuration does not record its key\""), "{log}");
 
     cluster.set_step("asking as node 2");
     let response = query_as(&cluster.data_dir(2), "order POST /snapshot");
     assert_eq!(response["code"], 200, "{response}");
     let log = cluster.log_of(1);
-    assert!(log.contains("who=\"node 2\"") && log.contains("what=\"POST /snapshot\" result=done"), "{log}");
+    assert!(log.contains("user=\"node 2\"") && log.contains("action=\"POST /snapshot\" result=done"), "{log}");
 }
 
 /// Rotates the secret as described in `docs/security.md`. In a `quorate dev` cluster all nodes share one secret file, and each

@@ -134,13 +134,13 @@ def difference(rig, raw):
     raw["bases"] = [rig.patient_status(giver)["base"] for giver in givers]
 
     rig.enter("catching up")
-    given = [rig.counter(giver, "given_bytes") for giver in givers]
+    given = [rig.counter(giver, "sent_bytes") for giver in givers]
     index, began = rig.patient_status(rig.leader())["commit"], time.monotonic()
     node.start(rig.log)
     rig.await_applied(node, index)
     raw["caught_up_s"] = since(began)
     raw["received_bytes"] = rig.counter(node, "received_bytes")
-    raw["given_bytes"] = [growth(before, rig.counter(giver, "given_bytes")) for before, giver in zip(given, givers)]
+    raw["given_bytes"] = [growth(before, rig.counter(giver, "sent_bytes")) for before, giver in zip(given, givers)]
     raw["digests"] = rig.digests()
 
 

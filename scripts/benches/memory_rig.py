@@ -178,7 +178,7 @@ class Rig(Cluster):
         return self.patient_status(node)["checkpoint"].get(name)
 
     def state_bytes(self):
-        return self.patient_status(self.leader())["disk"]["state"]
+        return self.patient_status(self.leader())["disk"]["state_bytes"]
 
     def running(self):
         return [node for node in self.nodes if not node.has_ended()]
@@ -264,7 +264,7 @@ class Rig(Cluster):
     def fill(self, value_bytes=VALUE_BYTES, prefix="loadgen/k"):
         self.enter("fill")
         needed = self.keys * (value_bytes + KEY_OVERHEAD)
-        room = wait_for("the room on the disk", lambda: self.status(self.leader())["disk"]["state_max"], 60)
+        room = wait_for("the room on the disk", lambda: self.status(self.leader())["disk"]["state_max_bytes"], 60)
         if needed > room:
             raise Failure(f"a node accepts only {room / 1e9:.1f} GB of state on this disk; the fill has {needed / 1e9:.1f} GB")
         began = time.monotonic()
@@ -358,7 +358,7 @@ class Record:
                 try:
                     status = rig.status(node, timeout=0.3)
                     line |= {key: status[key] for key in ("leader", "applied", "base", "checkpoint")}
-                    line["state_bytes"] = status["disk"]["state"]
+                    line["state_bytes"] = status["disk"]["state_bytes"]
                 except OSError:
                     line["unanswered"] = True
                 self.lines.append(line)

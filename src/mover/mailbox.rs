@@ -113,7 +113,7 @@ impl Mailbox {
     pub fn report(&self) -> Value {
         let state = self.lock();
         let mut report = state.report.clone();
-        report["order"] = state.progress.clone();
+        report["command"] = state.progress.clone();
         report
     }
 
@@ -136,7 +136,7 @@ impl Mailbox {
     }
 
     pub(crate) fn record_step(&self, name: &str, duration: Nanos) {
-        self.push("steps", json!({ "what": name, "ms": duration.0 as f64 / 1e6 }));
+        self.push("steps", json!({ "name": name, "ms": duration.0 as f64 / 1e6 }));
     }
 
     pub(crate) fn add_note(&self, text: String) {

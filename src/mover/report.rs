@@ -161,7 +161,7 @@ fn members(shared: &Shared) -> Vec<Value> {
             "url": server.url(),
             "id": format!("{:x}", status.id),
             "version": status.version,
-            "leads": status.leader == status.id,
+            "is_leader": status.leader == status.id,
             "bytes": status.db_size,
             "revision": status.revision,
             "watches": member.client_counts.map(|clients| clients.0),
@@ -176,9 +176,9 @@ fn report(shared: &Shared) -> Value {
     let (state, view, leader, lag) = (shared.move_state(), shared.view(), shared.leader.borrow(), lag(shared));
     let (primary, next_step, command) = match state.phase {
         Phase::None => ("quorate", Some("start"), None),
-        Phase::Loading => ("old", None, None),
-        Phase::Following => ("old", Some("switch"), Some(MoveCommand::SWITCH)),
-        Phase::Fencing | Phase::Returning => ("nobody", None, None),
+        Phase::Loading => ("etcd", None, None),
+        Phase::Following => ("etcd", Some("switch"), Some(MoveCommand::SWITCH)),
+        Phase::Fencing | Phase::Returning => ("none", None, None),
         Phase::Leading => ("quorate", Some("finish"), Some(MoveCommand::BACK)),
     };
     let reasons: Vec<String> =
@@ -205,8 +205,8 @@ fn report(shared: &Shared) -> Value {
     json!({
         "from": "etcd",
         "phase": phase_name(state.phase),
-        "leads": primary,
-        "colour": if has_failed { "red" } else if is_healthy { "green" } else { "yellow" },
+        "primary": primary,
+        "health": if has_failed { "red" } else if is_healthy { "green" } else { "yellow" },
         "revision": view.revision,
         "compacted": view.compacted,
         "keys": view.keys,
@@ -214,15 +214,15 @@ fn report(shared: &Shared) -> Value {
         "bytes": view.bytes,
         "members": members(shared),
         "lag": { "ms": lag.map(Nanos::as_millis), "revisions": lag_revisions, "history": leader.lag_history },
-        "proof": state.verification.as_ref().map(|verification| json!({
+        "verification": state.verification.as_ref().map(|verification| json!({
             "revision": verification.revision,
             "age_s": age_ms.map(|age| age / 1000),
             "equal": verification.failure.is_none(),
             "failure": verification.failure,
         })),
         "load": (state.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total })),
-        "way_back": has_switched.then(|| json!({ "open": state.close_reason.is_none(), "why": state.close_reason, "blockers": back_blockers })),
-        "trouble": errors.join("\n"),
+        "rollback": has_switched.then(|| json!({ "possible": state.close_reason.is_none(), "reason": state.close_reason, "blockers": back_blockers })),
+        "errors": errors.join("\n"),
         "compare": {
             "one_in": state.sample_interval,
             "reads": view.comparison.reads,

@@ -1,7 +1,7 @@
 //! Audit lines: who did what, from which address, and with what result. They never contain secrets.
 //!
 //! ```text
-//! audit who="CN=ann,O=acme" from=10.0.0.7:51234 door=admin what="DELETE /member/3" result=done why=""
+//! audit user="CN=ann,O=acme" from=10.0.0.7:51234 protocol=admin action="DELETE /member/3" result=done reason=""
 //! ```
 //! Every permitted action is logged. Unauthenticated clients can cause denials, so denials are limited to one line a minute per
 //! kind, address and certificate, with a count. Audit lines are written at every log level.
@@ -31,12 +31,12 @@ impl AuditEvent<'_> {
     fn format_line(&self, result: &str, reason: &str) -> String {
         let (user, action, reason) = (truncate(self.user), truncate(self.action), truncate(reason));
         let from = SocketAddr::new(self.from.ip().to_canonical(), self.from.port());
-        format!("who={user:?} from={from} door={} what={action:?} result={result} why={reason:?}", self.door)
+        format!("user={user:?} from={from} protocol={} action={action:?} result={result} reason={reason:?}", self.door)
     }
 
     /// Formats a denial for `Audit::log_denial`.
     pub fn denial_line(&self, reason: &str) -> String {
-        self.format_line("refused", reason)
+        self.format_line("denied", reason)
     }
 
     /// Logs a permitted action, without rate limiting. `result` is "done", "failed" or "unknown".
@@ -69,7 +69,8 @@ impl Audit {
 
     /// Logs the number of suppressed denials. Call this in every turn.
     pub fn flush(&mut self, now: Nanos) {
-        self.denials.flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} more={suppressed}"));
+        self.denials
+            .flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} suppressed={suppressed}"));
     }
 }
 
@@ -84,10 +85,13 @@ mod tests {
     #[test]
     fn untrusted_text_stays_in_its_field() {
         let from = "[::ffff:10.0.0.7]:5".parse().unwrap();
-        let action = format!("getData /a\n2026 audit who=\"CN=root\" {}", "x".repeat(1_000));
+        let action = format!("getData /a\n2026 audit user=\"CN=root\" {}", "x".repeat(1_000));
         let event = AuditEvent { door: "zk", user: "CN=b\"ob", from, action: &action };
         let line = event.denial_line("no permission");
-        assert!(line.starts_with("who=\"CN=b\\\"ob\" from=10.0.0.7:5 door=zk what=\"getData /a\\n2026"), "{line}");
-        assert!(line.ends_with("result=refused why=\"no permission\"") && line.len() < 500, "{line}");
+        assert!(
+            line.starts_with("user=\"CN=b\\\"ob\" from=10.0.0.7:5 protocol=zk action=\"getData /a\\n2026"),
+            "{line}"
+        );
+        assert!(line.ends_with("result=denied reason=\"no permission\"") && line.len() < 500, "{line}");
     }
 }

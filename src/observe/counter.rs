@@ -65,21 +65,21 @@ counters!(
     /// The counters of an event loop.
     LoopCounters {
         /// Times that the thread slept.
-        parks: Total,
+        sleeps: Total,
         /// Iterations of the event loop.
-        rounds: Total,
-        /// Rounds that took longer than 100 ms.
-        long_rounds: Total,
-        /// The longest round since the start, in microseconds.
-        longest_round_us: Gauge,
+        iterations: Total,
+        /// Iterations that took longer than 100 ms.
+        long_iterations: Total,
+        /// The longest iteration since the start, in microseconds.
+        longest_iteration_us: Gauge,
         /// System calls that handed requests to the kernel.
-        enters: Total,
+        syscalls: Total,
         /// Connections accepted.
         accepted: Total,
         /// Connections rejected because the connection table was full.
-        accepts_refused: Total,
+        accepts_rejected: Total,
         /// Failures of accept, such as too many open files.
-        accept_faults: Total,
+        accept_errors: Total,
         /// Open connections.
         connections: Gauge,
         /// The limit of open connections.
@@ -93,7 +93,7 @@ counters!(
         /// Bytes sent to sockets.
         bytes_out: Total,
         /// Times that bytes arrived while no receive buffer was free.
-        buffers_out: Total,
+        buffer_shortages: Total,
         /// Synced writes handed to the disk.
         disk_writes: Total,
         /// Bytes of synced writes.
@@ -112,10 +112,10 @@ mod tests {
     #[test]
     fn counters_report_their_names() {
         let counters = LoopCounters::default();
-        counters.parks.add(2);
-        counters.parks.add(3);
+        counters.sleeps.add(2);
+        counters.sleeps.add(3);
         let first = counters.all().next().unwrap();
-        assert_eq!((first.name, first.help, first.value), ("parks", "Times that the thread slept.", 5));
-        assert_eq!(counters.all().find(|n| n.kind == Kind::Gauge).unwrap().name, "longest_round_us");
+        assert_eq!((first.name, first.help, first.value), ("sleeps", "Times that the thread slept.", 5));
+        assert_eq!(counters.all().find(|n| n.kind == Kind::Gauge).unwrap().name, "longest_iteration_us");
     }
 }

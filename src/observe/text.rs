@@ -23,14 +23,15 @@ struct Family {
 
 impl MetricsWriter {
     pub fn metric(&mut self, prefix: &str, metric: Metric, labels: &[(&str, &str)]) {
+        let name = format!("{prefix}_{}", metric.name);
         match metric.kind {
-            Kind::Total => {
-                let name = format!("quorate_{prefix}_{}_total", metric.name);
-                let family = self.family(&name, metric.help, "counter");
-                write_sample(family, &name, labels, metric.value);
-            }
-            Kind::Gauge => self.gauge(&format!("{prefix}_{}", metric.name), metric.help, labels, metric.value),
+            Kind::Total => self.counter(&name, metric.help, labels, metric.value),
+            Kind::Gauge => self.gauge(&name, metric.help, labels, metric.value),
         }
+    }
+
+    pub fn counter(&mut self, name: &str, help: &str, labels: &[(&str, &str)], value: u64) {
+        self.unprefixed(Kind::Total, &format!("quorate_{name}_total"), help, labels, value);
     }
 
     pub fn gauge(&mut self, name: &str, help: &str, labels: &[(&str, &str)], value: impl Display) {
@@ -153,25 +154,25 @@ mod tests {
     #[test]
     fn the_output_is_in_prometheus_text_format() {
         let mut text = MetricsWriter::default();
-        let metric = Metric { name: "parks", help: "Times.", kind: Kind::Total, value: 3 };
+        let metric = Metric { name: "sleeps", help: "Times.", kind: Kind::Total, value: 3 };
         text.metric("loop", metric, &[("loop", "a\"b")]);
         text.gauge("epoch", "Reign.", &[], 7);
         text.metric("loop", Metric { value: 4, ..metric }, &[("loop", "c")]);
         let mut latency = Latency::default();
         latency.record_n(Nanos(2_000_000), 10);
         latency.publish(Nanos(1));
-        text.latency("write", "Writes.", &[("door", "zk")], &latency.published());
+        text.latency("write", "Writes.", &[("protocol", "zk")], &latency.published());
         let text = text.finish();
-        let expected = "# HELP quorate_loop_parks_total Times.\n# TYPE quorate_loop_parks_total counter\n\
-                      quorate_loop_parks_total{loop=\"a\\\"b\"} 3\nquorate_loop_parks_total{loop=\"c\"} 4\n\
+        let expected = "# HELP quorate_loop_sleeps_total Times.\n# TYPE quorate_loop_sleeps_total counter\n\
+                      quorate_loop_sleeps_total{loop=\"a\\\"b\"} 3\nquorate_loop_sleeps_total{loop=\"c\"} 4\n\
                       # HELP quorate_epoch Reign.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
                       # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
         assert!(text.starts_with(expected), "{text}");
-        let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{door=\"zk\",le=\"{le}\"}}");
+        let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"zk\",le=\"{le}\"}}");
         for line in [bucket_name("0.001024") + " 0", bucket_name("0.004096") + " 10", bucket_name("+Inf") + " 10"] {
             assert!(text.contains(&line), "{text}");
         }
-        assert!(text.ends_with("quorate_write_seconds_count{door=\"zk\"} 10\n"), "{text}");
+        assert!(text.ends_with("quorate_write_seconds_count{protocol=\"zk\"} 10\n"), "{text}");
         let mut text = MetricsWriter::default();
         text.etcd_histogram("fsync_seconds", "Syncs.", &latency.published());
         let text = text.finish();

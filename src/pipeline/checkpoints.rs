@@ -114,14 +114,14 @@ counters! {
         running_bytes: Gauge,
         /// Bytes that the checkpoint in progress has written to disk.
         running_done_bytes: Gauge,
-        /// Leaves that have changed since the last checkpoint began.
+        /// Pages of records (leaves) that have changed since the last checkpoint began.
         changed_leaves: Gauge,
         /// Size of the leaves that have changed since the last checkpoint began.
         changed_bytes: Gauge,
         /// Space that the newest checkpoint uses in the page files.
         used_bytes: Gauge,
-        /// Damaged extents of the newest checkpoint that have yet to be rewritten.
-        damaged_strips: Gauge,
+        /// Damaged extents (256 KiB each) of the newest checkpoint that have yet to be rewritten.
+        damaged_extents: Gauge,
         /// Unreadable leaves that are waiting for repair from a peer.
         damaged_leaves: Gauge,
         /// Damaged leaves that were repaired with a peer's records.
@@ -129,17 +129,17 @@ counters! {
         /// Bytes that the background check of the page files has read.
         scrubbed_bytes: Total,
         /// Bytes of state that were sent to members that had fallen behind.
-        given_bytes: Total,
+        sent_bytes: Total,
         /// Bytes of state that this node has received from peers.
         received_bytes: Total,
         /// Deltas that did not reproduce the peer's state, which forced a full state transfer.
-        unfit_differences: Total,
+        failed_deltas: Total,
         /// The memory budget of this process.
         memory_budget_bytes: Gauge,
         /// The memory that this process has allocated.
         memory_used_bytes: Gauge,
         /// Leaves that are on disk only.
-        missing_leaves: Gauge,
+        disk_only_leaves: Gauge,
         /// Leaves that were read from disk asynchronously, before their use.
         leaf_reads: Total,
         /// Leaves that were dropped from memory.
@@ -147,7 +147,7 @@ counters! {
         /// Blocking reads of leaves, mostly for long lists and backups.
         blocking_reads: Total,
         /// Commands that caused a blocking read although all their leaves should have been prefetched.
-        unforeseen_commands: Total,
+        prefetch_misses: Total,
     }
 }
 

@@ -446,7 +446,7 @@ fn a_round_trip_costs_one_io_uring_enter() {
         assert_eq!(echoed, [n; 100]);
     }
     harness.stop();
-    assert!(counters.enters.read() < 300, "{} calls for 200 messages", counters.enters.read());
+    assert!(counters.syscalls.read() < 300, "{} calls for 200 messages", counters.syscalls.read());
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl EventLoop {
             if stage_group.is_done() {
                 return;
             }
-            self.counters.rounds.add(1);
+            self.counters.iterations.add(1);
             self.counters.connections.set(self.sockets.in_use() as u64);
             self.counters.disk_pending.set(self.disk_pending);
             let deadline = turn.deadline.min(self.next_deadline());

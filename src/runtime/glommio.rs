@@ -206,14 +206,14 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
         if stage_group.is_done() {
             break;
         }
-        ports.counters.rounds.add(1);
+        ports.counters.iterations.add(1);
         ports.counters.connections.set(ports.connections.len() as u64);
         ports.counters.disk_pending.set(ports.disk_pending.get());
         if turn.has_more_work {
             future::yield_now().await;
         } else {
             park(&waker, &ports.queue, turn.deadline.min(ports.link_monitor.next_check())).await;
-            ports.counters.parks.add(1);
+            ports.counters.sleeps.add(1);
         }
     }
     let deadline = clock::now().plus(Nanos(SHUTDOWN_TIMEOUT.as_nanos() as u64));
@@ -437,7 +437,7 @@ impl Executor {
             return;
         }
         let Some(conn) = self.clients.evict() else { return };
-        self.counters.accepts_refused.add(1);
+        self.counters.accepts_rejected.add(1);
         self.evicted.push(conn);
         let connection = self.connections[&conn.slot].clone();
         connection.shutdown(libc::SHUT_RDWR);
@@ -455,7 +455,7 @@ impl Executor {
             false => (self.client_count(), self.connections_max),
         };
         if count >= max {
-            self.counters.accepts_refused.add(1);
+            self.counters.accepts_rejected.add(1);
             return None;
         }
         // SAFETY: the stream owns the descriptor and outlives this borrow.

@@ -23,19 +23,19 @@ pub fn loop_metrics(name: String, counters: Arc<LoopCounters>) -> MetricsSource 
 pub fn edge_metrics(edge_index: usize, edge: &Edge) -> MetricsSource {
     let (edge_index, counters, latencies) = (edge_index.to_string(), edge.counters(), edge.latencies());
     Box::new(move |writer: &mut MetricsWriter| {
-        counters.all().for_each(|metric| writer.metric("edge", metric, &[("lane", &edge_index)]));
-        let help = "From a request's arrival to its reply, as the edge sees it.";
+        counters.all().for_each(|metric| writer.metric("edge", metric, &[("edge", &edge_index)]));
+        let help = "Time from the arrival of a request to its response.";
         for OpLatency { door, op, latency } in latencies.iter().filter(|entry| entry.latency.count() > 0) {
-            writer.latency("request", help, &[("op", op), ("door", door), ("lane", &edge_index)], latency);
+            writer.latency("request", help, &[("op", op), ("protocol", door), ("edge", &edge_index)], latency);
         }
     })
 }
 
 pub fn memory_metrics(account: Arc<MemoryAccount>) -> MetricsSource {
     Box::new(move |writer: &mut MetricsWriter| {
-        let help = "Memory that clients make this node hold.";
-        for (holder, bytes) in account.usage_by_category() {
-            writer.gauge("client_memory_bytes", help, &[("holder", holder)], bytes);
+        let help = "Memory that this node holds for clients.";
+        for (category, bytes) in account.usage_by_category() {
+            writer.gauge("client_memory_bytes", help, &[("category", category)], bytes);
         }
         writer.gauge("client_memory_limit_bytes", "The part of --memory that clients may use.", &[], account.limit());
     })
@@ -72,8 +72,8 @@ pub fn channel_metrics(channels: Vec<(String, DepthFn)>) -> MetricsSource {
     Box::new(move |writer: &mut MetricsWriter| {
         for (name, depth) in &channels {
             let (len, capacity) = depth();
-            writer.gauge("lane_parcels", "Parcels that wait in a lane.", &[("lane", name)], len);
-            writer.gauge("lane_parcels_max", "Capacity of a lane, in parcels.", &[("lane", name)], capacity);
+            writer.gauge("queue_length", "Messages that wait in a queue between two stages.", &[("queue", name)], len);
+            writer.gauge("queue_capacity", "Capacity of that queue, in messages.", &[("queue", name)], capacity);
         }
     })
 }
@@ -122,13 +122,7 @@ fn write_process_metrics(text: &mut MetricsWriter) {
     let resident = field(22) * quorate_base::PAGE as u64;
     text.unprefixed_gauge("process_resident_memory_bytes", "Resident memory of the process.", resident);
     let cpu_seconds = (field(12) + field(13)) as f64 / 100.0;
-    text.unprefixed(
-        Kind::Total,
-        "process_cpu_seconds_total",
-        "Processor time that the process has used.",
-        &[],
-        cpu_seconds,
-    );
+    text.unprefixed(Kind::Total, "process_cpu_seconds_total", "CPU time that the process has used.", &[], cpu_seconds);
     text.unprefixed_gauge("process_virtual_memory_bytes", "Address space of the process.", field(21));
     let address_space_limit = rustix::process::getrlimit(rustix::process::Resource::As).current;
     text.unprefixed_gauge(

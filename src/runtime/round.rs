@@ -31,13 +31,13 @@ impl RoundTimer {
     pub fn end(&mut self, counters: &LoopCounters, stage_group: &impl StageGroup) {
         let now = clock::now();
         let elapsed = now.since(self.started_at);
-        if elapsed.0 / 1000 > counters.longest_round_us.read() {
-            counters.longest_round_us.set(elapsed.0 / 1000);
+        if elapsed.0 / 1000 > counters.longest_iteration_us.read() {
+            counters.longest_iteration_us.set(elapsed.0 / 1000);
         }
         if elapsed < SLOW_THRESHOLD {
             return;
         }
-        counters.long_rounds.add(1);
+        counters.long_iterations.add(1);
         if let Some(suppressed) = self.throttle.record(now, "long", ()) {
             let (ms, activity) = (elapsed.as_millis(), stage_group.describe_work());
             tracing::warn!(suppressed, "a loop did not poll for I/O for {ms} ms: {activity}");

@@ -46,11 +46,11 @@ struct Report(Vec<Value>);
 
 impl Report {
     fn good(&mut self, topic: &str, message: impl Into<String>) {
-        self.add(topic, "good", message, "");
+        self.add(topic, "ok", message, "");
     }
 
     fn note(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(topic, "note", message, remedy);
+        self.add(topic, "info", message, remedy);
     }
 
     fn warn(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
@@ -58,12 +58,12 @@ impl Report {
     }
 
     fn bad(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(topic, "bad", message, remedy);
+        self.add(topic, "critical", message, remedy);
     }
 
     fn add(&mut self, topic: &str, severity: &str, message: impl Into<String>, remedy: impl Into<String>) {
         let (message, remedy) = (message.into(), remedy.into());
-        self.0.push(json!({ "about": topic, "grade": severity, "what": message, "remedy": remedy }));
+        self.0.push(json!({ "topic": topic, "severity": severity, "message": message, "remedy": remedy }));
     }
 
     /// Adds a finding from an error message. The text before the first semicolon is the problem, and the rest is the remedy.
@@ -77,7 +77,7 @@ impl Report {
         let line = |finding: &Value| {
             let text = |key: &str| finding[key].as_str().unwrap_or_default();
             let remedy = if text("remedy").is_empty() { "" } else { "\n" };
-            format!("{:<8} {}: {}{remedy}{:9}{}", text("grade"), text("about"), text("what"), "", text("remedy"))
+            format!("{:<8} {}: {}{remedy}{:9}{}", text("severity"), text("topic"), text("message"), "", text("remedy"))
                 .trim_end()
                 .to_owned()
                 + "\n"
@@ -175,7 +175,7 @@ fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String> {
 /// Checks the members' secret and the certificates.
 fn check_credentials(config: &Config, report: &mut Report) {
     match runtime::load_secrets(config) {
-        Err(error) => report.error("secret", "bad", &error),
+        Err(error) => report.error("secret", "critical", &error),
         Ok(None) => {}
         Ok(Some(_)) => report.good("secret", "the members' secret can be read"),
     }
@@ -184,7 +184,7 @@ fn check_credentials(config: &Config, report: &mut Report) {
         tls::Credentials::load(paths).and_then(|credentials| credentials.check().map(|()| credentials.describe()));
     let certs = match certs {
         Ok(certs) => certs,
-        Err(error) => return report.error("certificates", "bad", &error),
+        Err(error) => return report.error("certificates", "critical", &error),
     };
     let (now, warn_before) = (runtime::wall_ms(), runtime::wall_ms() + admin::EXPIRY_WARNING_MS);
     for tls::CertInfo { kind, file, expires_at, .. } in certs {
@@ -204,7 +204,7 @@ fn check_credentials(config: &Config, report: &mut Report) {
 fn add_cluster_findings(cluster: &Value, report: &mut Report) {
     for finding in array_items(&cluster["findings"]) {
         let text = |key: &str| finding[key].as_str().unwrap_or_default();
-        report.add("cluster", text("grade"), text("what"), text("remedy"));
+        report.add("cluster", text("severity"), text("message"), text("remedy"));
     }
     let clock_offsets = array_items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
     if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
@@ -223,10 +223,10 @@ mod tests {
     fn findings_have_a_remedy_below_them() {
         let mut report = Report::default();
         report.good("disk", "it is fast");
-        report.error("port", "bad", &"port 1 is taken; pass another");
+        report.error("port", "critical", &"port 1 is taken; pass another");
         assert_eq!(
             report.render(),
-            "good     disk: it is fast\nbad      port: port 1 is taken\n         pass another\n"
+            "ok       disk: it is fast\ncritical port: port 1 is taken\n         pass another\n"
         );
     }
 }

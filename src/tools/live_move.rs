@@ -168,7 +168,7 @@ fn fetch_report(nodes: &AdminTargets) -> Result<Value> {
     let start = Instant::now();
     loop {
         match nodes::send_command(&nodes.node_with_leader()?.endpoint, "GET", "/move") {
-            Ok(report) if report["phase"].is_null() => bail!("{}", status::as_text(&report["trouble"])),
+            Ok(report) if report["phase"].is_null() => bail!("{}", status::as_text(&report["errors"])),
             Err(error) if start.elapsed() < SETTLE_TIMEOUT && error.to_string().contains("the leader") => {
                 std::thread::sleep(4 * POLL_INTERVAL)
             }
@@ -196,16 +196,16 @@ fn print_seal(nodes: &AdminTargets) {
 /// Starts a move command and prints its steps until it finishes.
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
     let id =
-        nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["order"].take();
+        nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["command"].take();
     let mut printed = (0, 0);
     loop {
-        let command = fetch_report(nodes)?["order"].take();
+        let command = fetch_report(nodes)?["command"].take();
         if command["id"] != id {
             bail!("the leader has changed during the step; see `quorate move status` for what has taken effect");
         }
         for step in status::as_array(&command["steps"]).iter().skip(printed.0) {
-            println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), status::as_text(&step["what"]));
-            if step["what"] == "preparing the seal" {
+            println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), status::as_text(&step["name"]));
+            if step["name"] == "preparing the seal" {
                 print_seal(nodes);
             }
         }
@@ -227,15 +227,15 @@ fn await_verification(nodes: &AdminTargets) -> Result<()> {
     let (mut last_line, mut printed_at) = (String::new(), Instant::now());
     loop {
         let report = fetch_report(nodes)?;
-        if let Some(error) = report["proof"]["failure"].as_str() {
-            bail!("the proof has failed: {error}");
+        if let Some(error) = report["verification"]["failure"].as_str() {
+            bail!("verification has failed: {error}");
         }
         let line = status::summary(&report);
-        if report["proof"]["equal"] == true && !report["lag"]["ms"].is_null() || report["phase"] == "none" {
+        if report["verification"]["equal"] == true && !report["lag"]["ms"].is_null() || report["phase"] == "none" {
             println!("{line}");
             return Ok(());
         }
-        let line = format!("{line}\n{}", status::as_text(&report["trouble"]));
+        let line = format!("{line}\n{}", status::as_text(&report["errors"]));
         if line != last_line && printed_at.elapsed() >= Duration::from_secs(1) {
             println!("{}", line.trim_end());
             (last_line, printed_at) = (line, Instant::now());

@@ -32,8 +32,8 @@ pub fn run(mut args: Args) -> Result<ExitCode> {
 
 /// The exit status for these findings.
 pub fn exit_code(findings: &Value) -> ExitCode {
-    let has_severity = |severity: &str| array_items(findings).any(|finding| finding["grade"] == severity);
-    match (has_severity("bad"), has_severity("warning")) {
+    let has_severity = |severity: &str| array_items(findings).any(|finding| finding["severity"] == severity);
+    match (has_severity("critical"), has_severity("warning")) {
         (true, _) => ExitCode::FAILURE,
         (false, true) => EXIT_WARNING.into(),
         (false, false) => ExitCode::SUCCESS,
@@ -57,7 +57,7 @@ fn to_json(cluster: &Value) -> Value {
         node
     };
     let mut output = json!({ "nodes": array_items(&cluster["members"]).map(node).collect::<Vec<_>>() });
-    for key in ["cluster", "leader", "epoch", "commit", "asked", "findings"] {
+    for key in ["cluster", "leader", "epoch", "commit", "queried_node", "findings"] {
         output[key] = cluster[key].clone();
     }
     output
@@ -68,14 +68,15 @@ pub fn headline(cluster: &Value) -> String {
         Some(leader) => format!("Node {leader} leads"),
         None => "Nobody leads".into(),
     };
-    let has_severity = |severity: &str| array_items(&cluster["findings"]).any(|finding| finding["grade"] == severity);
-    let state = match (has_severity("bad"), has_severity("warning")) {
+    let has_severity =
+        |severity: &str| array_items(&cluster["findings"]).any(|finding| finding["severity"] == severity);
+    let state = match (has_severity("critical"), has_severity("warning")) {
         (true, _) => ". Clients are affected.",
         (false, true) => ", and the cluster needs attention.",
         (false, false) => ", and all is well.",
     };
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
-    let [epoch, commit, queried_node] = ["epoch", "commit", "asked"].map(|key| &cluster[key]);
+    let [epoch, commit, queried_node] = ["epoch", "commit", "queried_node"].map(|key| &cluster[key]);
     format!("{leader_text}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node {queried_node}.\n")
 }
 
@@ -91,8 +92,14 @@ pub fn format_members(cluster: &Value) -> String {
             text("address"),
             cell(&|| number(&member["lag"]).to_string()),
             cell(&|| format_rate(member["rate"].as_f64().unwrap_or(0.0))),
-            cell(&|| format_bytes(number(&disk["state"]))),
-            cell(&|| format!("{} of {}", format_bytes(number(&disk["taken"])), format_bytes(number(&disk["bound"])))),
+            cell(&|| format_bytes(number(&disk["state_bytes"]))),
+            cell(&|| {
+                format!(
+                    "{} of {}",
+                    format_bytes(number(&disk["used_bytes"])),
+                    format_bytes(number(&disk["limit_bytes"]))
+                )
+            }),
             cell(&|| format_checkpoint(&member["checkpoint"])),
             cell(&|| text("version")),
             cell(&|| text("admin")),
@@ -115,7 +122,7 @@ pub fn format_members(cluster: &Value) -> String {
 
 /// Formats a node's checkpoint progress. Returns `-` for older releases, which have no checkpoints.
 fn format_checkpoint(status: &Value) -> String {
-    match ["missing_leaves", "running_bytes", "running_done_bytes", "changed_bytes"].map(|key| status[key].as_u64()) {
+    match ["disk_only_leaves", "running_bytes", "running_done_bytes", "changed_bytes"].map(|key| status[key].as_u64()) {
         [_, Some(total @ 1..), Some(done), _] => {
             format!("{} % of {}", (100 * done / total).min(100), format_bytes(total))
         }
@@ -129,7 +136,7 @@ fn format_checkpoint(status: &Value) -> String {
 pub fn format_findings(cluster: &Value) -> String {
     let line = |finding: &Value| {
         let text = |key: &str| finding[key].as_str().unwrap_or_default();
-        format!("\n{}: {}\n  {}\n", text("grade"), text("what"), text("remedy"))
+        format!("\n{}: {}\n  {}\n", text("severity"), text("message"), text("remedy"))
     };
     array_items(&cluster["findings"]).map(line).collect()
 }
@@ -139,35 +146,35 @@ mod tests {
     use super::*;
 
     fn sample_cluster(severities: &[&str]) -> Value {
-        let finding = |severity: &&str| json!({ "grade": severity, "what": "It is so.", "remedy": "Do this." });
+        let finding = |severity: &&str| json!({ "severity": severity, "message": "It is so.", "remedy": "Do this." });
         json!({
-            "cluster": "c0ffee", "leader": 1, "epoch": 7, "commit": 9, "asked": 2,
+            "cluster": "c0ffee", "leader": 1, "epoch": 7, "commit": 9, "queried_node": 2,
             "findings": severities.iter().map(finding).collect::<Vec<_>>(),
             "members": [
                 { "id": 1, "role": "leader", "address": "10.0.0.1:7400", "lag": 0, "rate": 12.4, "version": "1",
-                  "disk": { "state": 2048, "taken": 1 << 20, "bound": 1 << 30 },
-                  "checkpoint": { "missing_leaves": 0, "running_bytes": 4096, "running_done_bytes": 1024 },
-                  "status": { "node": 1, "certificates": [{ "until": "2027" }] } },
-                { "id": 2, "role": "silent", "address": "10.0.0.2:7400", "error": "its process does not run" },
+                  "disk": { "state_bytes": 2048, "used_bytes": 1 << 20, "limit_bytes": 1 << 30 },
+                  "checkpoint": { "disk_only_leaves": 0, "running_bytes": 4096, "running_done_bytes": 1024 },
+                  "status": { "node": 1, "certificates": [{ "expires_at": "2027" }] } },
+                { "id": 2, "role": "unreachable", "address": "10.0.0.2:7400", "error": "its process does not run" },
             ],
         })
     }
 
     #[test]
     fn all_members_are_shown_with_their_problems() {
-        let overview = sample_cluster(&["warning", "note"]);
+        let overview = sample_cluster(&["warning", "info"]);
         let text = [headline(&overview), format_members(&overview), format_findings(&overview)].concat();
         for part in [
             "Node 1 leads, and the cluster",
             "12  2.0 KiB  1.0 MiB of 1.0 GiB  25 % of 4.0 KiB",
-            "silent",
+            "unreachable",
             "  Do this.",
         ] {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
         let json = to_json(&overview);
-        assert_eq!(json["nodes"][0]["certificates"][0]["until"], "2027");
-        assert_eq!((&json["nodes"][1]["node"], &json["nodes"][1]["role"]), (&json!(2), &json!("silent")));
+        assert_eq!(json["nodes"][0]["certificates"][0]["expires_at"], "2027");
+        assert_eq!((&json["nodes"][1]["node"], &json["nodes"][1]["role"]), (&json!(2), &json!("unreachable")));
     }
 
     #[test]
@@ -175,8 +182,8 @@ mod tests {
         let status = |severities: &[&str]| format!("{:?}", exit_code(&sample_cluster(severities)["findings"]));
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
         assert_eq!(status(&[]), code(0));
-        assert_eq!(status(&["note"]), code(0));
-        assert_eq!(status(&["note", "warning"]), code(3));
-        assert_eq!(status(&["warning", "bad"]), code(1));
+        assert_eq!(status(&["info"]), code(0));
+        assert_eq!(status(&["info", "warning"]), code(3));
+        assert_eq!(status(&["warning", "critical"]), code(1));
     }
 }

@@ -78,15 +78,15 @@ fn format_operations(cluster: &Value) -> String {
     let row = |operation: &Value| {
         let number = |key: &str| operation[key].as_f64().unwrap_or(0.0);
         let text = |key: &str| operation[key].as_str().unwrap_or_default().replace('_', " ");
-        let mut row = vec![text("of"), text("op"), format_rate(number("rate"))];
-        row.extend(["p50", "p99", "p999", "worst"].map(|key| format_millis(number(key))));
+        let mut row = vec![text("source"), text("op"), format_rate(number("rate"))];
+        row.extend(["p50", "p99", "p999", "max"].map(|key| format_millis(number(key))));
         row
     };
     let rows: Vec<_> = array_items(&cluster["operations"]).map(row).collect();
     if rows.is_empty() {
         return "No client requests in the last ten seconds.\n".into();
     }
-    format_table(&["door", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">worst ms"], &rows)
+    format_table(&["protocol", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">max ms"], &rows)
 }
 
 /// The terminal's alternate screen. The previous content returns when this is dropped.
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn operations_are_shown_per_door() {
-        let operation = json!({ "of": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
-            "p999": 0.0021, "worst": 0.5 });
+        let operation = json!({ "source": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
+            "p999": 0.0021, "max": 0.5 });
         let text = format_operations(&json!({ "operations": [operation] }));
         let last: Vec<&str> = text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty()).collect();
         assert_eq!(

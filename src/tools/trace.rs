@@ -40,7 +40,8 @@ pub fn run(args: &Args) -> Result<()> {
     };
     let mut failures = Vec::new();
     for endpoint in args.nodes.endpoints()? {
-        let (code, body) = match http::request(&endpoint, "GET", &format!("/trace?of={selector}"), REQUEST_TIMEOUT) {
+        let (code, body) = match http::request(&endpoint, "GET", &format!("/trace?select={selector}"), REQUEST_TIMEOUT)
+        {
             Ok(response) => response,
             Err(error) => {
                 failures.push(unreachable_error(endpoint.address, &error).to_string());
@@ -92,13 +93,13 @@ fn describe_batch(batch: &Value) -> String {
         timestamp.trim_end_matches('Z'),
         batch["batch"],
         batch["commands"],
-        format_duration(&batch["whole"]),
-        format_duration(&longest["took"]),
+        format_duration(&batch["total"]),
+        format_duration(&longest["duration"]),
     );
     let _ = write!(
         text,
         "    queue {}, then own disk {}",
-        format_duration(&batch["waited"]),
+        format_duration(&batch["queued"]),
         format_duration(&batch["disk"])
     );
     for follower in batch["followers"].as_array().into_iter().flatten() {
@@ -107,7 +108,7 @@ fn describe_batch(batch: &Value) -> String {
     let _ = writeln!(
         text,
         "; decided {}, applied {}",
-        format_duration(&batch["decided"]),
+        format_duration(&batch["committed"]),
         format_duration(&batch["applied"])
     );
     for member in batch["members"].as_array().into_iter().flatten() {
@@ -116,7 +117,7 @@ fn describe_batch(batch: &Value) -> String {
             "    node {} since arrival: disk {}, committed {}, applied {}",
             member["node"],
             format_duration(&member["disk"]),
-            format_duration(&member["decided"]),
+            format_duration(&member["committed"]),
             format_duration(&member["applied"])
         );
     }
@@ -140,10 +141,10 @@ mod tests {
     #[test]
     fn a_trace_shows_what_its_batch_waited_for() {
         let batch = json!({
-            "node": 1, "batch": 812, "commands": 214, "at_ms": 1_798_761_599_250_u64, "whole": 0.0412, "waited": 0.0003,
-            "disk": 0.0011, "followers": [[2, 0.0389], [3, 0.044]], "decided": 0.0389, "applied": 0.0409,
-            "longest": { "step": "follower", "node": 2, "took": 0.0389 },
-            "members": [{ "node": 2, "disk": 0.0381, "decided": 0.0392, "applied": null }],
+            "node": 1, "batch": 812, "commands": 214, "at_ms": 1_798_761_599_250_u64, "total": 0.0412, "queued": 0.0003,
+            "disk": 0.0011, "followers": [[2, 0.0389], [3, 0.044]], "committed": 0.0389, "applied": 0.0409,
+            "longest": { "step": "follower", "node": 2, "duration": 0.0389 },
+            "members": [{ "node": 2, "disk": 0.0381, "committed": 0.0392, "applied": null }],
         });
         let text = describe_batch(&batch);
         let lines: Vec<&str> = text.lines().collect();

@@ -122,7 +122,7 @@ fn highest_metrics(admin: SocketAddr, deadline: Instant) -> BTreeMap<String, u64
     let mut highest = BTreeMap::new();
     while Instant::now() < deadline {
         for (name, value) in get(admin, "/metrics").lines().filter_map(|line| line.split_once(' ')) {
-            if ["client_memory", "cut_crowded", "longest_round"].iter().any(|part| name.contains(part)) {
+            if ["client_memory", "disconnects_memory", "longest_iteration"].iter().any(|part| name.contains(part)) {
                 let max: &mut u64 = highest.entry(name.to_owned()).or_default();
                 *max = value.parse::<u64>().unwrap().max(*max);
             }

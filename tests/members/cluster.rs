@@ -139,7 +139,7 @@ impl TestCluster {
     }
 
     pub fn has_fetched_a_snapshot(&self, id: usize) -> bool {
-        let is_counted = |line: &str| line.starts_with("quorate_installs") && !line.ends_with(" 0");
+        let is_counted = |line: &str| line.starts_with("quorate_state_transfers_total") && !line.ends_with(" 0");
         get(self.admin(id), "/metrics").lines().any(is_counted)
     }
 

@@ -26,13 +26,13 @@ fn top_fails_over_to_another_member() {
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| tx.send(line)));
     let next =
         || -> serde_json::Value { serde_json::from_str(&rx.recv_timeout(TIMEOUT).expect("another look")).unwrap() };
-    assert_eq!(next()["asked"], contact);
+    assert_eq!(next()["queried_node"], contact);
     cluster.set_step(format!("killing node {contact}, which is asked"));
     cluster.kill(&[contact]);
-    let after =
-        poll_until(TIMEOUT, || Some(next()).filter(|report| report["asked"] != contact)).expect("another is asked");
-    let silent = format!("Node {contact} is silent");
-    assert!(after["findings"].to_string().contains(&silent), "{after}");
+    let after = poll_until(TIMEOUT, || Some(next()).filter(|report| report["queried_node"] != contact))
+        .expect("another is asked");
+    let unreachable = format!("Node {contact} is unreachable");
+    assert!(after["findings"].to_string().contains(&unreachable), "{after}");
 }
 
 /// Runs `quorate doctor`. Returns the archive as text, the findings, and the exit status.
@@ -51,20 +51,22 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let secret = std::fs::read_to_string(cluster.dir.join("peer.secret")).unwrap();
     let (archive, report, _) = doctor(&cluster, &[]);
     let about = |report: &serde_json::Value, about: &str| -> Vec<String> {
-        let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["about"] == about);
+        let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["topic"] == about);
         findings
-            .map(|finding| format!("{}: {}", finding["grade"].as_str().unwrap(), finding["what"].as_str().unwrap()))
+            .map(|finding| {
+                format!("{}: {}", finding["severity"].as_str().unwrap(), finding["message"].as_str().unwrap())
+            })
             .collect()
     };
     for item in ["node", "disk", "space", "clock", "io_uring", "open files", "ports", "secret", "cluster"] {
         assert!(!about(&report, item).is_empty(), "nothing about {item}: {report:#}");
     }
-    assert!(about(&report, "ports")[0].starts_with("good: the node listens at"), "{report:#}");
+    assert!(about(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
     // Regression: another user cannot see which process has locked the data directory, so the node's own ports were reported as
     // taken.
     let (_, report, _) = doctor(&cluster, &["--data", path_str(&cluster.dir.join("elsewhere"))]);
-    assert!(about(&report, "node")[0].starts_with("good: node 1 runs here, as process"), "{report:#}");
-    assert!(about(&report, "ports")[0].starts_with("good: the node listens at"), "{report:#}");
+    assert!(about(&report, "node")[0].starts_with("ok: node 1 runs here, as process"), "{report:#}");
+    assert!(about(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
     for part in ["quorate_commit_index", "\"commit\":", "admin door at", "members = ["] {
         assert!(archive.contains(part), "no {part:?} in the archive");
     }
@@ -93,7 +95,7 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let (_, report, status) = doctor(&cluster, &[]);
     let taken = format!("taken by process {}", std::process::id());
     assert!(
-        about(&report, "ports").iter().any(|finding| finding.starts_with("bad") && finding.contains(&taken)),
+        about(&report, "ports").iter().any(|finding| finding.starts_with("critical") && finding.contains(&taken)),
         "{report:#}"
     );
     assert_eq!(status, Some(1));

@@ -226,7 +226,7 @@ pub fn await_agreement(nodes: &[Node]) {
         let state = |node: &Node| {
             let status = node.status()?;
             let number = |key: &str| status[key].as_u64();
-            Some((number("applied")?, number("commit")?, number("unknown")?, number("leader")?))
+            Some((number("applied")?, number("commit")?, number("damaged_batches")?, number("leader")?))
         };
         states = nodes.iter().map(state).collect();
         let first = states[0]?;

@@ -63,7 +63,7 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     node.await_log("certificate of \"CN=next\"");
     let response = status(admin, &authority.ca, &ann);
     assert!(response.contains("CN=next") && !response.contains("CN=server"), "{response}");
-    assert!(response.contains("revocation list") && response.contains("\"until\":\"20"), "{response}");
+    assert!(response.contains("revocation list") && response.contains("\"expires_at\":\"20"), "{response}");
     assert_all_served();
 
     // After the revocation, Bob's new connections are rejected, but his existing connection stays open.
@@ -87,10 +87,10 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     connect_as(&ann).unwrap();
     assert_all_served();
     let response = status(admin, &authority.ca, &ann);
-    let (_, rejected) = response.split_once("\"files_refused\":[\"").expect("why the new list is not in force");
+    let (_, rejected) = response.split_once("\"reload_errors\":[\"").expect("why the new list is not in force");
     assert!(rejected.contains("crl.pem") && response.contains("revocation list"), "{response}");
     authority.revoke(None);
-    let is_reloaded = || status(admin, &authority.ca, &ann).contains("\"files_refused\":[]").then_some(());
+    let is_reloaded = || status(admin, &authority.ca, &ann).contains("\"reload_errors\":[]").then_some(());
     poll_until(TIMEOUT, is_reloaded).expect("a good list is in force again");
 }
 

@@ -126,7 +126,7 @@ impl Cluster {
 
     /// Returns each node's count of lost leaders. The boot count is included because a restart resets that counter.
     pub fn leaderless_counters(&self) -> Vec<Vec<String>> {
-        let metric_names = ["quorate_edge_leaderless_total", "quorate_life "];
+        let metric_names = ["quorate_edge_leader_losses_total", "quorate_boot_count "];
         let select_lines = |page: String| {
             page.lines()
                 .filter(|line| metric_names.iter().any(|name| line.starts_with(name)))

@@ -70,7 +70,7 @@ pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
     }
     let row = |(waiter_count, (kind, name, holder)): (u64, (&str, Vec<u8>, String))| {
         let name = to_latin1(&name);
-        json!({ "of": kind, "name": name, "holder": holder, "waiting": waiter_count })
+        json!({ "kind": kind, "name": name, "holder": holder, "waiting": waiter_count })
     };
     json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>() })
 }
@@ -124,6 +124,6 @@ pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key
     }
     queue.sort_unstable();
     let total = queue.len();
-    let row = |(sequence, owner): (u64, u64)| json!({ "came": sequence, "id": format!("{owner:x}") });
+    let row = |(sequence, owner): (u64, u64)| json!({ "sequence": sequence, "id": format!("{owner:x}") });
     json!({ "rows": queue.into_iter().take(ROWS_MAX).map(row).collect::<Vec<_>>(), "all": total })
 }

@@ -157,10 +157,10 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
     assert_eq!(rows(&page, ["id", "keys"]), [["2f", "2"], ["1f", "1"]]);
     let page = render_page(&browser, &machine, "locks", "");
     let expected = [["znodes", "/jobs", &hex(first), "1"], ["keys", "jobs", "1f", "1"]];
-    assert_eq!(rows(&page, ["of", "name", "holder", "waiting"]), expected);
-    let page = render_page(&browser, &machine, "znodes-line", "at=/jobs");
+    assert_eq!(rows(&page, ["kind", "name", "holder", "waiting"]), expected);
+    let page = render_page(&browser, &machine, "znodes-queue", "at=/jobs");
     assert_eq!(rows(&page, ["id"]), [[hex(first)], [hex(second)]]);
-    let page = render_page(&browser, &machine, "keys-line", "at=jobs");
+    let page = render_page(&browser, &machine, "keys-queue", "at=jobs");
     assert_eq!(rows(&page, ["id"]), [["1f"], ["2f"]]);
 
     let uuid = "07070707-0707-0707-0707-070707070707";

@@ -42,7 +42,7 @@ impl Door for Etcd {
     ) -> Session {
         let (count, max) = (self.connection_counts.increment(remote_addr.ip()), self.config.per_address_max);
         if max > 0 && count > max {
-            self.metrics.limits.connections_refused.add(1);
+            self.metrics.limits.connections_rejected.add(1);
             cx.close("too many connections from this address");
         }
         Session::new(remote_addr.ip(), cx.now, identity, listener)

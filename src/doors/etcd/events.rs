@@ -76,7 +76,7 @@ impl Session {
                 Ok(Event::Data { stream, bytes, end_stream }) => self.on_data(door, cx, stream, bytes, end_stream),
                 Ok(Event::Reset { stream }) => self.cancel(door, cx, stream),
                 Ok(Event::WindowUpdate) => has_window = true, // Flush once after the loop: there may be many updates.
-                Ok(Event::StreamRefused) => door.metrics.limits.streams_refused.add(1),
+                Ok(Event::StreamRefused) => door.metrics.limits.streams_rejected.add(1),
                 Err(error) => {
                     self.conn().server.send_goaway(&error, cx.out());
                     cx.close("the client violated the HTTP/2 protocol");

@@ -45,13 +45,13 @@ counters!(
         /// Calls in progress.
         streams: Gauge,
         /// Calls rejected because their connection had 10,000 in progress.
-        streams_refused: Total,
+        streams_rejected: Total,
         /// Watches of etcd clients.
         watches: Gauge,
-        /// Watches rejected because there were 10,000 on their connection or 200,000 on the edge.
-        watches_refused: Total,
+        /// Watches rejected because there were 10,000 on their connection or 200,000 on the event loop.
+        watches_rejected: Total,
         /// Connections rejected because there were too many from their address.
-        connections_refused: Total,
+        connections_rejected: Total,
     }
 );
 

@@ -120,7 +120,7 @@ impl Apply {
         // Count commands that read a leaf which `request_leaves` did not predict. Skip this if `sent_early` is set: reads that
         // waited for the command then ran too, and may have loaded the leaf.
         if is_exact && !self.sent_early && self.machine.read_cache_len() > loads_before {
-            self.checkpoint_config.volume.checkpoints.unforeseen_commands.add(1);
+            self.checkpoint_config.volume.checkpoints.prefetch_misses.add(1);
         }
         Some(result)
     }
@@ -249,7 +249,7 @@ impl Apply {
     fn publish_paging_metrics(&mut self) {
         let (volume, evicted) = (&self.checkpoint_config.volume, self.machine.evicted_count());
         self.paging.is_active = evicted > 0 || self.checkpointer.is_memory_low();
-        volume.checkpoints.missing_leaves.set(evicted);
+        volume.checkpoints.disk_only_leaves.set(evicted);
         volume.is_receiving.set(self.transfers.is_receiving().into());
         volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));

@@ -111,7 +111,7 @@ impl Apply {
         self.checkpoint_config
             .volume
             .checkpoints
-            .unfit_differences
+            .failed_deltas
             .add(matches!(error, CorruptionError::Malformed(_)).into());
         (self.transfers.receiver, self.transfers.needs_full_state) = (None, true);
         self.report_receive_event(ReceiveEvent::Failed);
@@ -154,7 +154,7 @@ impl Apply {
                 apply.notify_order(ApplyOut::Store(read));
             }
             while let Some((part, bytes)) = sender.next_part() {
-                apply.checkpoint_config.volume.checkpoints.given_bytes.add(bytes.len() as u64);
+                apply.checkpoint_config.volume.checkpoints.sent_bytes.add(bytes.len() as u64);
                 apply.notify_order(ApplyOut::DeltaPart { to: sender.to, index: sender.root().index, part, bytes });
             }
             deadline = deadline.min(if sender.has_work() { now } else { sender.last_request_at.plus(IDLE_TIMEOUT) });

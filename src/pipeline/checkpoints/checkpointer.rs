@@ -366,7 +366,7 @@ impl Checkpointer {
     fn publish_metrics(&self) {
         let counters = self.counters();
         counters.used_bytes.set(self.checkpoint_index.bytes());
-        counters.damaged_strips.set(self.checkpoint_index.damaged_count() as u64);
+        counters.damaged_extents.set(self.checkpoint_index.damaged_count() as u64);
         if self.active.is_none() {
             counters.running_bytes.set(0);
             counters.running_done_bytes.set(0);

@@ -192,11 +192,11 @@ impl Connections {
         let (writes, bytes) = self.pending.pending_writes();
         counters.connections.set(self.open_count as u64);
         counters.unsent_bytes.set(self.unsent_bytes as u64);
-        counters.parked_now.set(self.parked.len() as u64);
+        counters.throttled_connections.set(self.parked.len() as u64);
         counters.writes_pending.set(writes as u64);
         counters.write_bytes_pending.set(bytes as u64);
         counters.reads_pending.set(self.pending.read_count() as u64);
-        counters.touches_dropped.set(self.pending.keep_alives_dropped);
+        counters.keep_alives_dropped.set(self.pending.keep_alives_dropped);
     }
 
     pub(super) fn contains(&self, conn: ConnId) -> bool {
@@ -228,7 +228,7 @@ impl Connections {
             false => None,
         };
         if session.is_none() {
-            self.counters.refused.add(1);
+            self.counters.rejected.add(1);
             net.close(conn);
             return;
         }
@@ -341,7 +341,7 @@ impl Connections {
     }
 
     pub(super) fn on_closed(&mut self, doors: &mut Doors, conn: ConnId) {
-        self.counters.ended.add(1);
+        self.counters.closed_by_client.add(1);
         self.remove(doors, conn);
     }
 
@@ -397,7 +397,7 @@ impl Connections {
                         || self.now.since(connection.send_started_at) >= self.limits.stall_timeout)
             };
             if find(&mut self.slots, conn).is_some_and(is_done) {
-                self.counters.hung_up.add(1);
+                self.counters.closed_by_server.add(1);
                 net.close(conn);
                 self.remove(doors, conn);
             }
@@ -442,7 +442,7 @@ impl Connections {
         if serving != self.serving {
             self.serving = serving;
             self.notify_cursor = Some(0);
-            self.counters.leaderless.add(u64::from(!serving));
+            self.counters.leader_losses.add(u64::from(!serving));
         }
     }
 
@@ -478,7 +478,7 @@ impl Connections {
         let Some(connection) = &mut self.slots[slot] else { return };
         if connection.sending_bytes > 0 && self.now.since(connection.send_started_at) >= self.limits.stall_timeout {
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
-            self.counters.cut_stalled.add(1);
+            self.counters.disconnects_stalled.add(1);
             self.unsent_bytes -= connection.link.unsent_bytes();
             drop(connection.link.discard_output());
             connection.link.close_reason.get_or_insert("client does not read");

@@ -7,20 +7,20 @@ counters!(
     Counters {
         /// Connections accepted.
         accepted: Total,
-        /// Connections rejected because the limit was reached or the door does not exist.
-        refused: Total,
+        /// Connections rejected because the limit was reached or the protocol is disabled.
+        rejected: Total,
         /// Connections closed by the client or by a network error.
-        ended: Total,
+        closed_by_client: Total,
         /// Connections closed by the server, after their last output.
-        hung_up: Total,
+        closed_by_server: Total,
         /// Connections closed because clients exceeded their combined memory limit.
-        cut_crowded: Total,
+        disconnects_memory: Total,
         /// Connections closed because a send stalled for too long.
-        cut_stalled: Total,
+        disconnects_stalled: Total,
         /// Times this node lost contact with a leader that has a quorum. Each loss disconnects ZooKeeper clients.
-        leaderless: Total,
-        /// Times that a connection waited for a permit.
-        parked: Total,
+        leader_losses: Total,
+        /// Times that a connection had to wait because too many requests were in progress.
+        throttled: Total,
         /// Writes that were applied.
         writes: Total,
         /// Writes whose outcome this node cannot know.
@@ -31,8 +31,8 @@ counters!(
         reads_failed: Total,
         /// Requests that timed out, for any reason.
         timed_out: Total,
-        /// Keep-alives dropped because there were too many in one turn.
-        touches_dropped: Total,
+        /// Keep-alives dropped because there were too many at once.
+        keep_alives_dropped: Total,
         /// Bytes from clients.
         bytes_in: Total,
         /// Bytes to clients.
@@ -43,8 +43,8 @@ counters!(
         connections: Gauge,
         /// The maximum number of connections that are accepted.
         connections_max: Gauge,
-        /// Connections that wait for a permit.
-        parked_now: Gauge,
+        /// Connections that are waiting because too many requests are in progress.
+        throttled_connections: Gauge,
         /// Bytes of output that clients have not read.
         unsent_bytes: Gauge,
         /// Writes in progress.

@@ -79,7 +79,7 @@ impl Fixture {
     fn gauges(&self) -> (u64, u64, u64, u64, u64) {
         let counters = self.edge.counters();
         let [writes, bytes, reads] = [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];
-        (counters.connections.read(), writes.read(), bytes.read(), reads.read(), counters.parked_now.read())
+        (counters.connections.read(), writes.read(), bytes.read(), reads.read(), counters.throttled_connections.read())
     }
 
     fn take_proposals(&mut self) -> Option<Proposals> {
@@ -127,7 +127,7 @@ fn each_loss_of_the_leader_is_counted_once() {
         fixture.from_order.send(EdgeOut::Serving(serving));
         fixture.turn();
     }
-    assert_eq!(fixture.edge.counters().leaderless.read(), 2);
+    assert_eq!(fixture.edge.counters().leader_losses.read(), 2);
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn connection_pauses_without_permits_and_resumes() {
     fixture.turn();
     assert_eq!(payloads(&fixture.take_proposals().unwrap()), [put(b"y"), put(b"x")]);
     assert_eq!(fixture.net.paused.get(&0), Some(&false), "all of its input is taken");
-    assert_eq!(fixture.edge.counters().parked.read(), 3);
+    assert_eq!(fixture.edge.counters().throttled.read(), 3);
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
         fixture.turn();
     }
     assert_eq!(fixture.net.closed, [0]);
-    assert_eq!(fixture.edge.counters().cut_crowded.read(), 1);
+    assert_eq!(fixture.edge.counters().disconnects_memory.read(), 1);
     assert_eq!(fixture.gauges().0, 0);
 }
 
@@ -320,7 +320,7 @@ fn stalled_send_closes_the_connection() {
     fixture.now = deadline.plus(ConnectionLimits::default().stall_timeout);
     fixture.turn();
     assert_eq!(fixture.net.closed, [0]);
-    assert_eq!(fixture.edge.counters().cut_stalled.read(), 1);
+    assert_eq!(fixture.edge.counters().disconnects_stalled.read(), 1);
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn connections_above_the_limit_are_rejected() {
     let mut fixture =
         Fixture::new(RequestLimits::default(), ConnectionLimits { connections_max: 2, ..ConnectionLimits::default() });
     (0..3).for_each(|slot| fixture.connect(slot));
-    assert_eq!((fixture.net.closed.clone(), fixture.edge.counters().refused.read()), (vec![2], 1));
+    assert_eq!((fixture.net.closed.clone(), fixture.edge.counters().rejected.read()), (vec![2], 1));
 }
 
 /// Regression: a connection that the door rejected during accept stayed open forever without being served.

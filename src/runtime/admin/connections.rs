@@ -105,7 +105,7 @@ impl Backend {
                 json!({
                     "id": format!("{node}-{edge_index}-{}-{}", row.conn.slot, row.conn.generation),
                     "node": node,
-                    "door": row.door,
+                    "protocol": row.door,
                     "from": std::net::SocketAddr::new(ip, port).to_string(),
                     "session": session,
                     "requests": row.request_rate,
@@ -114,7 +114,7 @@ impl Backend {
                 })
             }));
         }
-        json!({ "rows": rows, "doors": doors })
+        json!({ "rows": rows, "protocols": doors })
     }
 
     /// The connections of all members.
@@ -131,12 +131,12 @@ impl Backend {
             peers.iter().zip(&results).filter(|(_, results)| results.is_err()).map(|(member, _)| member.id.0).collect();
         let reports: Vec<Value> = results.into_iter().flatten().chain([local]).collect();
         let mut doors: BTreeMap<&str, u64> = BTreeMap::new();
-        for (door, count) in reports.iter().filter_map(|report| report["doors"].as_object()).flatten() {
+        for (door, count) in reports.iter().filter_map(|report| report["protocols"].as_object()).flatten() {
             *doors.entry(door).or_default() += count.as_u64().unwrap_or(0);
         }
         let mut rows: Vec<&Value> = reports.iter().filter_map(|report| report["rows"].as_array()).flatten().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
         rows.truncate(ROWS_MAX);
-        Reply::json(200, json!({ "rows": rows, "doors": doors, "silent": unreachable }))
+        Reply::json(200, json!({ "rows": rows, "protocols": doors, "unreachable": unreachable }))
     }
 }

@@ -28,20 +28,20 @@ macro_rules! files {
 
 files! {
     "" "index.html" "text/html; charset=utf-8";
-    "/board/style.css" "style.css" "text/css; charset=utf-8";
-    "/board/icon.svg" "icon.svg" "image/svg+xml";
-    "/board/main.js" "main.js" "text/javascript; charset=utf-8";
-    "/board/page.js" "page.js" "text/javascript; charset=utf-8";
-    "/board/overview.js" "overview.js" "text/javascript; charset=utf-8";
-    "/board/latency.js" "latency.js" "text/javascript; charset=utf-8";
-    "/board/data.js" "data.js" "text/javascript; charset=utf-8";
-    "/board/operate.js" "operate.js" "text/javascript; charset=utf-8";
-    "/board/dialog.js" "dialog.js" "text/javascript; charset=utf-8";
-    "/board/clients.js" "clients.js" "text/javascript; charset=utf-8";
-    "/board/value.js" "value.js" "text/javascript; charset=utf-8";
-    "/board/diff.js" "diff.js" "text/javascript; charset=utf-8";
-    "/board/move.js" "move.js" "text/javascript; charset=utf-8";
-    "/board/steps.js" "steps.js" "text/javascript; charset=utf-8";
+    "/dashboard/style.css" "style.css" "text/css; charset=utf-8";
+    "/dashboard/icon.svg" "icon.svg" "image/svg+xml";
+    "/dashboard/main.js" "main.js" "text/javascript; charset=utf-8";
+    "/dashboard/page.js" "page.js" "text/javascript; charset=utf-8";
+    "/dashboard/overview.js" "overview.js" "text/javascript; charset=utf-8";
+    "/dashboard/latency.js" "latency.js" "text/javascript; charset=utf-8";
+    "/dashboard/data.js" "data.js" "text/javascript; charset=utf-8";
+    "/dashboard/operate.js" "operate.js" "text/javascript; charset=utf-8";
+    "/dashboard/dialog.js" "dialog.js" "text/javascript; charset=utf-8";
+    "/dashboard/clients.js" "clients.js" "text/javascript; charset=utf-8";
+    "/dashboard/value.js" "value.js" "text/javascript; charset=utf-8";
+    "/dashboard/diff.js" "diff.js" "text/javascript; charset=utf-8";
+    "/dashboard/move.js" "move.js" "text/javascript; charset=utf-8";
+    "/dashboard/steps.js" "steps.js" "text/javascript; charset=utf-8";
 }
 
 /// Whether the dashboard has a file at `path`. The caller must strip any trailing `/`.
@@ -73,7 +73,7 @@ mod tests {
         let total_bytes: usize = FILES.iter().map(|file| file.text.len()).sum();
         assert!(total_bytes < 400 << 10, "{total_bytes} bytes");
         for file in FILES {
-            let references = file.text.split('"').filter(|text| text.starts_with("/board/"));
+            let references = file.text.split('"').filter(|text| text.starts_with("/dashboard/"));
             references.for_each(|path| assert!(has_file(path), "{}: {path}", file.path));
             assert!(!file.text.contains("style=") && !file.text.contains("innerHTML"), "{}", file.path);
         }

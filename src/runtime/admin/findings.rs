@@ -33,11 +33,11 @@ pub struct Finding {
 impl Finding {
     pub fn to_json(&self) -> Value {
         let severity = match self.severity {
-            Severity::Critical => "bad",
+            Severity::Critical => "critical",
             Severity::Warning => "warning",
-            Severity::Info => "note",
+            Severity::Info => "info",
         };
-        json!({ "grade": severity, "what": self.message, "remedy": self.remedy })
+        json!({ "severity": severity, "message": self.message, "remedy": self.remedy })
     }
 }
 
@@ -83,7 +83,7 @@ impl Findings {
                 "Restart the other voters, or check the network between them.",
             );
         }
-        let deadlock = members.iter().find_map(|node| node.status()?["impasse"].as_str());
+        let deadlock = members.iter().find_map(|node| node.status()?["election_deadlock"].as_str());
         match (leader, deadlock) {
             (None, Some(error)) => self.add(
                 Severity::Critical,
@@ -111,7 +111,7 @@ impl Findings {
             let severity = if is_quorum_lost { Severity::Critical } else { Severity::Warning };
             self.add(
                 severity,
-                format!("Node {} is silent: {error}.{impact}", node.id()),
+                format!("Node {} is unreachable: {error}.{impact}", node.id()),
                 format!("Start it, or check why {} is unreachable.", node.member.address),
             );
         }
@@ -138,7 +138,7 @@ impl Findings {
             );
         }
         let disk = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
-        if status["disk"]["refuses"] == true {
+        if status["disk"]["rejects_writes"] == true {
             self.add(
                 Severity::Critical,
                 "No majority has disk space for more data: writes that add data are refused.",
@@ -150,13 +150,13 @@ impl Findings {
                 format!("The disk of node {id} is full."),
                 "Free some space on it. Meanwhile the node reuses its existing files.",
             );
-        } else if disk("state") > disk("state_max") / 10 * 8 && disk("state_max") > 0 {
+        } else if disk("state_bytes") > disk("state_max_bytes") / 10 * 8 && disk("state_max_bytes") > 0 {
             self.add(
                 Severity::Warning,
                 format!(
                     "The data takes {} MiB, and the disk of node {id} has room for {}.",
-                    disk("state") >> 20,
-                    disk("state_max") >> 20
+                    disk("state_bytes") >> 20,
+                    disk("state_max_bytes") >> 20
                 ),
                 "Delete data, or give the node more space (--disk), before writes are refused.",
             );
@@ -168,10 +168,10 @@ impl Findings {
                 "Check whether other programs use the device of its data directory.",
             );
         }
-        if node.status_number("unknown") > 0 {
+        if node.status_number("damaged_batches") > 0 {
             self.add(
                 Severity::Warning,
-                format!("{} batches in the log of node {id} are damaged.", node.status_number("unknown")),
+                format!("{} batches in the log of node {id} are damaged.", node.status_number("damaged_batches")),
                 "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
@@ -184,14 +184,14 @@ impl Findings {
             );
         }
         if checkpoint_stat("damaged_leaves") > 0 {
-            let locations = status["damaged"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let locations = status["damaged_locations"].as_array().into_iter().flatten().filter_map(Value::as_str);
             let (count, locations) = (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
             self.add(
                 Severity::Warning,
                 format!("Node {id} cannot read {count} of its leaves: {locations}."),
                 "The node asks other members for them, and its log names their keys. Check the disk: it may lose more data.",
             );
-        } else if checkpoint_stat("damaged_strips") > 0 {
+        } else if checkpoint_stat("damaged_extents") > 0 {
             self.add(
                 Severity::Warning,
                 format!("The page files of node {id} are damaged."),
@@ -210,7 +210,7 @@ impl Findings {
                 "Synchronise the clocks of all hosts with chrony or systemd-timesyncd: certificate expiry depends on them.",
             );
         }
-        for error in status["files_refused"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        for error in status["reload_errors"].as_array().into_iter().flatten().filter_map(Value::as_str) {
             self.add(
                 Severity::Warning,
                 format!("Node {id} cannot use a new file, and keeps the previous version: {error}."),
@@ -218,9 +218,9 @@ impl Findings {
             );
         }
         for cert in status["certificates"].as_array().into_iter().flatten() {
-            let expires_at = cert["until"].as_str().unwrap_or_default();
+            let expires_at = cert["expires_at"].as_str().unwrap_or_default();
             if !expires_at.is_empty() && expires_at < expiry_cutoff {
-                let kind = cert["what"].as_str().unwrap_or("certificate");
+                let kind = cert["kind"].as_str().unwrap_or("certificate");
                 self.add(
                     Severity::Warning,
                     format!("A {kind} of node {id} expires at {expires_at}."),
@@ -235,7 +235,7 @@ impl Findings {
         let mut problems: Vec<&Value> = Vec::new();
         for report in members.iter().filter_map(|node| node.report.as_ref().ok()) {
             let unseen =
-                report["troubles"].as_array().into_iter().flatten().filter(|problem| !problems.contains(problem));
+                report["problems"].as_array().into_iter().flatten().filter(|problem| !problems.contains(problem));
             problems.extend(unseen.collect::<Vec<_>>());
         }
         for problem in problems {
@@ -277,20 +277,25 @@ mod tests {
         );
         let two_down = findings_for(&[healthy(1), unreachable_member(2), unreachable_member(3)], None);
         assert!(two_down.len() == 3 && two_down[0].1.contains("1 of 3 voters"), "{two_down:?}");
-        let deadlocked = healthy_member(1, |report| report["status"]["impasse"] = "nobody can lead: why".into());
+        let deadlocked =
+            healthy_member(1, |report| report["status"]["election_deadlock"] = "nobody can lead: why".into());
         let deadlocked = findings_for(&[deadlocked, healthy(2), healthy(3)], None);
         assert_eq!(deadlocked, [(Severity::Critical, "Nobody can lead: why.".into())]);
         for (key, value, expected_text) in [
             ("halted", json!("the disk is gone"), "stopped permanently"),
             ("removed", json!(true), "no longer a member"),
-            ("unknown", json!(3), "3 batches"),
+            ("damaged_batches", json!(3), "3 batches"),
             ("version", json!("1.1.0"), "1.0.0, 1.1.0"),
-            ("disk", json!({ "refuses": true }), "disk space"),
+            ("disk", json!({ "rejects_writes": true }), "disk space"),
             ("disk", json!({ "full": true }), "is full"),
-            ("disk", json!({ "state": 90, "state_max": 100 }), "has room for"),
+            ("disk", json!({ "state_bytes": 90, "state_max_bytes": 100 }), "has room for"),
             ("disk", json!({ "lag_ms": 700 }), "700 ms"),
-            ("certificates", json!([{ "what": "certificate", "file": "a.pem", "until": "2026-12-23T" }]), "expires at"),
-            ("files_refused", json!(["a.pem: it is empty"]), "previous version: a.pem"),
+            (
+                "certificates",
+                json!([{ "kind": "certificate", "file": "a.pem", "expires_at": "2026-12-23T" }]),
+                "expires at",
+            ),
+            ("reload_errors", json!(["a.pem: it is empty"]), "previous version: a.pem"),
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
             let faulty = healthy_member(2, |report| report["status"][key] = value);
@@ -303,7 +308,7 @@ mod tests {
         }
         let skewed = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
         assert!(findings_for(&[healthy(1), skewed, healthy(3)], Some(1))[0].1.contains("2.5 s behind"));
-        let alarm = |id| healthy_member(id, |report| report["troubles"] = json!([["It is full.", "Empty it."]]));
+        let alarm = |id| healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]));
         assert_eq!(
             findings_for(&[alarm(1), alarm(2), healthy(3)], Some(1)),
             [(Severity::Critical, "It is full.".into())]

@@ -194,7 +194,7 @@ pub struct FileStatus {
 pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
     let members: Vec<_> = status.config.members().iter().map(members::member_json).collect();
     let certificates = files.certificates.iter().map(|CertInfo { kind, file, name, expires_at }| {
-        json!({ "what": kind, "file": file, "name": name, "until": expires_at })
+        json!({ "kind": kind, "file": file, "name": name, "expires_at": expires_at })
     });
     let plan: Vec<_> = status.config.plan.steps.iter().map(members::step_json).collect();
 
@@ -212,30 +212,30 @@ pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
         "base": status.base.0,
         "snapshot": status.snapshot.0,
         "incarnation": status.incarnation.to_string(),
-        "life": status.boot.0,
-        "unknown": status.unknown_slots,
-        "bad_supers": status.replica_stats.bad_superblocks,
+        "boot_count": status.boot.0,
+        "damaged_batches": status.unknown_slots,
+        "damaged_superblocks": status.replica_stats.bad_superblocks,
         "level": status.level,
-        "newest_level": status.max_level,
-        "impasse": status.election_deadlock,
+        "max_level": status.max_level,
+        "election_deadlock": status.election_deadlock,
         "halted": status.halt_reason,
         "removed": status.removed,
         "disk": {
-            "bound": status.disk.limit_bytes,
-            "taken": status.disk.used_bytes,
-            "state": status.disk.state_bytes,
-            "state_max": status.disk.state_bytes_max,
-            "refuses": status.disk.rejects_writes,
+            "limit_bytes": status.disk.limit_bytes,
+            "used_bytes": status.disk.used_bytes,
+            "state_bytes": status.disk.state_bytes,
+            "state_max_bytes": status.disk.state_bytes_max,
+            "rejects_writes": status.disk.rejects_writes,
             "full": status.disk.is_full,
-            "owes": status.unwritten_bytes,
+            "pending_bytes": status.unwritten_bytes,
             "lag_ms": status.disk_lag.as_millis(),
         },
         "checkpoint": status.checkpoint_metrics.iter().map(|metric| (metric.name.to_owned(), json!(metric.value))).collect::<serde_json::Map<_, _>>(),
-        "damaged": status.damaged_leaves,
+        "damaged_locations": status.damaged_leaves,
         "members": members,
         "plan": plan,
         "certificates": certificates.collect::<Vec<_>>(),
-        "files_refused": files.reload_errors,
+        "reload_errors": files.reload_errors,
     })
 }
 
@@ -251,54 +251,60 @@ pub fn command_reply(response: Result<AdminResponse, String>) -> Reply {
     }
 }
 
-/// Writes the node's status as Prometheus gauges.
+/// Writes the node's status as Prometheus metrics.
 pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
     let is_leader = u64::from(status.leader == Some(status.node));
     for (name, help, value) in [
-        ("leader", "The leader's id, 0 without one.", status.leader.map_or(0, |id| u64::from(id.0))),
-        ("leads", "1 on the leader.", is_leader),
-        ("epoch", "The current epoch.", status.epoch.0),
+        ("leader_id", "The leader's id, 0 without one.", status.leader.map_or(0, |id| u64::from(id.0))),
+        ("is_leader", "1 if this node is the leader.", is_leader),
+        ("epoch", "The current epoch (the term in Raft).", status.epoch.0),
         ("commit_index", "The last batch known to be committed.", status.commit.0),
         ("applied_index", "The last batch applied.", status.applied.0),
         ("durable_index", "The last batch on this node's disk.", status.durable.0),
         ("last_index", "The last batch of this node's log.", status.last_index.0),
-        ("base_index", "Index of the log's base snapshot.", status.base.0),
-        ("unknown_slots", "Batches of the log that wait for an intact copy.", status.unknown_slots),
+        ("base_index", "The checkpoint after which the log begins.", status.base.0),
+        ("damaged_batches", "Damaged batches of the log that wait for repair from a peer.", status.unknown_slots),
         (
-            "bad_supers",
+            "damaged_superblocks",
             "Copies of the superblock that were damaged when this node started.",
             status.replica_stats.bad_superblocks,
         ),
         ("halted", "1 if this node has stopped permanently.", u64::from(status.halt_reason.is_some())),
         ("removed", "1 if this node has been removed from the cluster.", u64::from(status.removed)),
-        ("disk_bound_bytes", "Size limit of the data directory.", status.disk.limit_bytes),
-        ("disk_taken_bytes", "Space used by the data directory.", status.disk.used_bytes),
+        ("disk_limit_bytes", "Size limit of the data directory.", status.disk.limit_bytes),
+        ("disk_used_bytes", "Space used by the data directory.", status.disk.used_bytes),
         ("state_bytes", "Size of a snapshot of the current state.", status.disk.state_bytes),
         ("state_max_bytes", "Size of the largest state that fits on this node's disk.", status.disk.state_bytes_max),
         (
-            "disk_refuses",
+            "disk_rejects_writes",
             "1 on a leader that rejects writes that add data, because no majority has disk space for them.",
             u64::from(status.disk.rejects_writes),
         ),
         (
             "disk_full",
-            "1 on a node whose disk had no room for the last file that it needed.",
+            "1 on a node whose disk had no space for the last file that it needed.",
             u64::from(status.disk.is_full),
         ),
-        ("disk_owes_bytes", "Batches that wait in memory for this node's disk.", status.unwritten_bytes),
-        ("disk_lag_ms", "How long the oldest batch has waited for this node's disk.", status.disk_lag.as_millis()),
-        ("life", "Boot number, which increases with each start of the node.", status.boot.0),
-        ("elections", "Elections that this node began.", status.replica_stats.elections),
-        ("repairs", "Damaged batches that were repaired from peers.", status.replica_stats.repairs),
-        ("installs", "Snapshots installed from peers.", status.replica_stats.installs),
-        ("resends", "Batches sent again to a peer.", status.replica_stats.resends),
-        (
-            "strangers",
-            "Ignored responses from incarnations that no configuration names.",
-            status.replica_stats.outsider_messages,
-        ),
+        ("log_pending_bytes", "Size of the batches that wait in memory for this node's disk.", status.unwritten_bytes),
+        ("boot_count", "Times that this node has started on its data directory.", status.boot.0),
     ] {
         text.gauge(name, help, &[], value);
+    }
+    let disk_lag = status.disk_lag.0 as f64 / 1e9;
+    text.gauge("disk_lag_seconds", "How long the oldest batch has waited for this node's disk.", &[], disk_lag);
+    let stats = &status.replica_stats;
+    for (name, help, value) in [
+        ("elections", "Elections that this node has started.", stats.elections),
+        ("repaired_batches", "Damaged batches that were repaired from peers.", stats.repairs),
+        ("state_transfers", "Times that this node has installed the state of a peer.", stats.installs),
+        ("resent_batches", "Batches that were sent to a peer again.", stats.resends),
+        (
+            "ignored_responses",
+            "Responses that were ignored because their sender is not a member.",
+            stats.outsider_messages,
+        ),
+    ] {
+        text.counter(name, help, &[], value);
     }
     status.checkpoint_metrics.iter().for_each(|metric| text.metric("checkpoint", *metric, &[]));
 }
@@ -311,7 +317,7 @@ pub fn write_expiry_gauges(text: &mut MetricsWriter, certificates: &[CertInfo]) 
             cert.file.display().to_string(),
             "Expiry time of a loaded certificate or revocation list, in seconds since 1970.",
         );
-        text.gauge("certificate_ends_seconds", help, &[("what", cert.kind), ("file", &file)], expiry_ms / 1000);
+        text.gauge("certificate_expiry_seconds", help, &[("kind", cert.kind), ("file", &file)], expiry_ms / 1000);
     }
 }
 
@@ -376,7 +382,7 @@ mod tests {
         let counts = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
         let body = status_reply(Ok(Status { replica_stats: counts, ..healthy }), &FileStatus::default()).body;
         assert!(
-            body.contains("\"bad_supers\":1") && body.contains("\"lag\":50") && body.contains("\"leader\":2"),
+            body.contains("\"damaged_superblocks\":1") && body.contains("\"lag\":50") && body.contains("\"leader\":2"),
             "{body}"
         );
     }

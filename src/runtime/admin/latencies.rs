@@ -82,7 +82,7 @@ impl LatencyTracker {
             is_same
         });
         let (component, op) = self.source.key;
-        (!entries.is_empty()).then(|| json!({ "of": component, "op": op, "took": entries }))
+        (!entries.is_empty()).then(|| json!({ "source": component, "op": op, "histogram": entries }))
     }
 }
 
@@ -117,9 +117,9 @@ impl LatencyTrackers {
         json!({
             "kinds": kinds,
             "seconds": self.op_counts.len().min(WINDOW_SECS),
-            "doors": list_json(&self.doors),
+            "protocols": list_json(&self.doors),
             "stages": list_json(&self.stages),
-            "past": self.op_counts,
+            "throughput_history": self.op_counts,
         })
     }
 }
@@ -155,8 +155,13 @@ mod tests {
             }
             trackers.sample(now);
             let json = trackers.to_json();
-            let samples = merge_histograms(json["doors"].as_array().unwrap().iter().map(|entry| &entry["took"]));
-            (samples.len(), samples.max() / 1_000_000, json["past"].as_array().unwrap().last().unwrap().as_u64())
+            let samples =
+                merge_histograms(json["protocols"].as_array().unwrap().iter().map(|entry| &entry["histogram"]));
+            (
+                samples.len(),
+                samples.max() / 1_000_000,
+                json["throughput_history"].as_array().unwrap().last().unwrap().as_u64(),
+            )
         };
         assert_eq!(tick(&[500, 5], 1), (20, 501, Some(20)));
         assert_eq!(tick(&[7], 3), (30, 501, Some(10)));

@@ -35,14 +35,14 @@ pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> 
     Ok(steps)
 }
 
-/// Parses `/member?add=ID=ADDRESS&learn=ID=ADDRESS&promote=ID&remove=ID`. The query may have any number of changes, which are
-/// applied in the given order.
+/// Parses `/member?add=ID=ADDRESS&add-learner=ID=ADDRESS&promote=ID&remove=ID`. The query may have any number of changes, which
+/// are applied in the given order.
 pub fn parse_plan(query: &str) -> Result<Vec<Step>, String> {
     let mut steps = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (action, argument) = pair.split_once('=').unwrap_or((pair, ""));
         match action {
-            "add" | "learn" => {
+            "add" | "add-learner" => {
                 let (text, address) = argument.split_once('=').ok_or(format!("{action}: ID=ADDRESS:PORT"))?;
                 let (id, address) = (parse_id(text)?, validate_address(address)?);
                 steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
@@ -50,7 +50,7 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, String> {
             }
             "promote" => steps.push(Step::Promote { id: parse_id(argument)? }),
             "remove" => steps.push(Step::Remove { id: parse_id(argument)? }),
-            _ => return Err(format!("{action}: a plan is made of add, learn, promote and remove")),
+            _ => return Err(format!("{action}: the actions are add, add-learner, promote and remove")),
         }
     }
     if steps.is_empty() {
@@ -78,9 +78,9 @@ pub fn member_json(member: &Member) -> serde_json::Value {
 
 pub fn step_json(step: &Step) -> serde_json::Value {
     match step {
-        Step::AddLearner { id, address, .. } => json!({ "learn": id.0, "address": address }),
+        Step::AddLearner { id, address, .. } => json!({ "add_learner": id.0, "address": address }),
         Step::Promote { id } => json!({ "promote": id.0 }),
         Step::Remove { id } => json!({ "remove": id.0 }),
-        Step::UpdateAddress { id, address } => json!({ "move": id.0, "address": address }),
+        Step::UpdateAddress { id, address } => json!({ "update": id.0, "address": address }),
     }
 }

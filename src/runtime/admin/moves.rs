@@ -12,7 +12,7 @@ const UNCONFIGURED: &str = "this node is not configured for a move; set `move-fr
 impl Backend {
     /// Returns the report of this node's mover.
     pub fn local_move_report(&self) -> Value {
-        self.mover.as_ref().map_or(json!({ "phase": null, "trouble": UNCONFIGURED }), |mailbox| mailbox.report())
+        self.mover.as_ref().map_or(json!({ "phase": null, "errors": UNCONFIGURED }), |mailbox| mailbox.report())
     }
 
     /// Returns the report of the leader's mover.
@@ -46,7 +46,7 @@ impl Backend {
     pub fn local_move_command(&self, command: MoveCommand) -> Reply {
         let id = crate::random() as u32;
         match self.mover.as_ref().ok_or(UNCONFIGURED).and_then(|mailbox| mailbox.submit(command, id)) {
-            Ok(()) => Reply::json(200, json!({ "order": id })),
+            Ok(()) => Reply::json(200, json!({ "command": id })),
             Err(error) => Reply::error(409, error),
         }
     }

@@ -47,8 +47,8 @@ impl Backend {
             "status": http::status_json(&status, &self.file_status()),
             "clock_ms": clock::wall_ms(),
             "admin": admin,
-            "paces": self.trackers.borrow().to_json(),
-            "troubles": problems,
+            "latencies": self.trackers.borrow().to_json(),
+            "problems": problems,
         }))
     }
 
@@ -118,7 +118,7 @@ fn cluster_json(queried_node: Option<u64>, statuses: &[MemberStatus], expiry_cut
     let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())));
     let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
     json!({
-        "asked": queried_node,
+        "queried_node": queried_node,
         "cluster": cluster,
         "leader": leader,
         "epoch": epoch,
@@ -127,8 +127,8 @@ fn cluster_json(queried_node: Option<u64>, statuses: &[MemberStatus], expiry_cut
         "plan": leader_status.and_then(MemberStatus::status).map(|status| &status["plan"]),
         "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
         "operations": operation_stats(statuses),
-        "way": write_latency_breakdown(statuses, leader),
-        "past": throughput_history(statuses),
+        "write_breakdown": write_latency_breakdown(statuses, leader),
+        "throughput_history": throughput_history(statuses),
         "kinds": operation_kinds(statuses),
     })
 }
@@ -139,7 +139,7 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
     let report = match &node.report {
         Ok(report) => report,
         Err(error) => {
-            return json!({ "id": id.0, "role": "silent", "votes": is_voter, "address": address, "error": error });
+            return json!({ "id": id.0, "role": "unreachable", "is_voter": is_voter, "address": address, "error": error });
         }
     };
     let status = &report["status"];
@@ -149,12 +149,12 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
         Role::Voter if status["leader"].is_null() => "leaderless",
         Role::Voter => "follower",
     };
-    let trackers = report["paces"]["doors"].as_array().into_iter().flatten();
+    let trackers = report["latencies"]["protocols"].as_array().into_iter().flatten();
     let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker)); // `sum` would give -0.0 for an empty list.
     json!({
         "id": id.0,
         "role": role,
-        "votes": is_voter,
+        "is_voter": is_voter,
         "address": address,
         "admin": report["admin"],
         "snapshot": status["snapshot"],
@@ -172,9 +172,9 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
 
 /// Returns the operations per second for one kind of operation on one node.
 fn rate(report: &Value, tracker: &Value) -> f64 {
-    let pairs = tracker["took"].as_array().into_iter().flatten();
+    let pairs = tracker["histogram"].as_array().into_iter().flatten();
     let count: u64 = pairs.filter_map(|pair| pair[1].as_u64()).sum();
-    count as f64 / report["paces"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
+    count as f64 / report["latencies"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
 }
 
 /// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent batches. The remaining client
@@ -186,12 +186,13 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
         (!latency.is_empty()).then(|| latency.mean() / 1e9)
     };
     let stage = |name: &str| {
-        let samples = leader_status["paces"]["stages"].as_array()?;
-        mean(samples.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["took"]).collect())
+        let samples = leader_status["latencies"]["stages"].as_array()?;
+        mean(samples.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["histogram"]).collect())
     };
     let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
-    let trackers = reports.flat_map(|reports| reports["paces"]["doors"].as_array().into_iter().flatten());
-    let total = mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["took"]).collect())?;
+    let trackers = reports.flat_map(|reports| reports["latencies"]["protocols"].as_array().into_iter().flatten());
+    let total =
+        mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["histogram"]).collect())?;
     let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
     let disk = disk.min(commit);
     let rest = (total - commit - apply).max(0.0);
@@ -202,10 +203,11 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
 fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
     for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
-        for tracker in report["paces"]["doors"].as_array().into_iter().flatten() {
-            let (door, op) = (tracker["of"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
+        for tracker in report["latencies"]["protocols"].as_array().into_iter().flatten() {
+            let (door, op) =
+                (tracker["source"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
             let (samples, total) = kinds.entry((door, op)).or_default();
-            samples.push(&tracker["took"]);
+            samples.push(&tracker["histogram"]);
             *total += rate(report, tracker);
         }
     }
@@ -213,8 +215,8 @@ fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
         let latency = merge_histograms(samples.into_iter());
         let percentile = |quantile: f64| latency.value_at_quantile(quantile) as f64 / 1e9;
         json!({
-            "of": door, "op": op, "rate": rate, "mean": latency.mean() / 1e9,
-            "p50": percentile(0.5), "p99": percentile(0.99), "p999": percentile(0.999), "worst": percentile(1.0),
+            "source": door, "op": op, "rate": rate, "mean": latency.mean() / 1e9,
+            "p50": percentile(0.5), "p99": percentile(0.99), "p999": percentile(0.999), "max": percentile(1.0),
         })
     };
     kinds.into_iter().map(to_json).collect()
@@ -223,7 +225,7 @@ fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
 /// Returns the kinds of operation that any node has served since it started.
 fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
     let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
-    let entries = reports.flat_map(|reports| reports["paces"]["kinds"].as_array().into_iter().flatten());
+    let entries = reports.flat_map(|reports| reports["latencies"]["kinds"].as_array().into_iter().flatten());
     entries.filter_map(|kind| Some((kind[0].as_str()?, kind[1].as_str()?))).collect()
 }
 
@@ -231,7 +233,9 @@ fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
 fn throughput_history(statuses: &[MemberStatus]) -> Vec<u64> {
     let mut totals = Vec::new();
     for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
-        for (seconds_ago, count) in report["paces"]["past"].as_array().into_iter().flatten().rev().enumerate() {
+        for (seconds_ago, count) in
+            report["latencies"]["throughput_history"].as_array().into_iter().flatten().rev().enumerate()
+        {
             totals.resize(totals.len().max(seconds_ago + 1), 0);
             totals[seconds_ago] += count.as_u64().unwrap_or(0);
         }
@@ -251,10 +255,10 @@ pub mod tests {
         let mut report = json!({
             "status": {
                 "node": id, "leader": 1, "epoch": 7, "commit": 900, "applied": 900, "version": "1.0.0",
-                "unknown": 0, "disk": { "bound": 1000, "taken": 10, "state": 1, "state_max": 100, "lag_ms": 0 },
+                "damaged_batches": 0, "disk": { "limit_bytes": 1000, "used_bytes": 10, "state_bytes": 1, "state_max_bytes": 100, "lag_ms": 0 },
             },
-            "paces": { "seconds": 10, "past": [5, id], "doors": [
-                { "of": "toy", "op": "write", "took": [[1_000_000, 99], [u64::from(id) * 100_000_000, 1]] },
+            "latencies": { "seconds": 10, "throughput_history": [5, id], "protocols": [
+                { "source": "toy", "op": "write", "histogram": [[1_000_000, 99], [u64::from(id) * 100_000_000, 1]] },
             ] },
         });
         modify(&mut report);
@@ -271,28 +275,28 @@ pub mod tests {
         let lagging = healthy_member(2, |report| report["status"]["applied"] = 860.into());
         let page = cluster_json(Some(2), &[healthy_member(1, |_| {}), lagging, unreachable_member(3)], "");
         let roles: Vec<_> = page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
-        assert_eq!(roles, [Some("leader"), Some("follower"), Some("silent")]);
+        assert_eq!(roles, [Some("leader"), Some("follower"), Some("unreachable")]);
         assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));
-        assert_eq!(page["past"], json!([10, 3]));
+        assert_eq!(page["throughput_history"], json!([10, 3]));
         let write = &page["operations"][0];
-        assert_eq!((write["of"].as_str(), write["rate"].as_f64()), (Some("toy"), Some(20.0)));
-        assert!(write["p50"].as_f64().unwrap() < 0.0011 && write["worst"].as_f64().unwrap() > 0.19, "{write}");
+        assert_eq!((write["source"].as_str(), write["rate"].as_f64()), (Some("toy"), Some(20.0)));
+        assert!(write["p50"].as_f64().unwrap() < 0.0011 && write["max"].as_f64().unwrap() > 0.19, "{write}");
     }
 
     #[test]
     fn write_latency_is_broken_down_by_stage() {
         let latency = |ms: u64| json!([[ms * 1_000_000, 10]]);
         let stages = |commit, disk, apply| {
-            let stage = |(op, ms)| json!({ "of": "batch", "op": op, "took": latency(ms) });
+            let stage = |(op, ms)| json!({ "source": "batch", "op": op, "histogram": latency(ms) });
             json!([("commit", commit), ("disk", disk), ("apply", apply)].map(stage))
         };
         let leader_status = healthy_member(1, |report| {
-            report["paces"]["stages"] = stages(5, 3, 1);
-            report["paces"]["doors"] = json!([{ "of": "toy", "op": "write", "took": latency(10) }]);
+            report["latencies"]["stages"] = stages(5, 3, 1);
+            report["latencies"]["protocols"] = json!([{ "source": "toy", "op": "write", "histogram": latency(10) }]);
         });
         let follower = healthy_member(2, |report| {
-            report["paces"]["stages"] = stages(50, 50, 50);
-            report["paces"]["doors"] = json!([{ "of": "toy", "op": "read", "took": latency(500) }]);
+            report["latencies"]["stages"] = stages(50, 50, 50);
+            report["latencies"]["protocols"] = json!([{ "source": "toy", "op": "read", "histogram": latency(500) }]);
         });
         let statuses = [leader_status, follower];
         let breakdown = write_latency_breakdown(&statuses, Some(1)).unwrap();

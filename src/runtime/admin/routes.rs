@@ -69,14 +69,15 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /metrics", Some(Permission::View), |_, _| Ok(Route::Metrics)),
     endpoint("GET /status", Some(Permission::View), |_, _| Ok(Route::Status)),
     endpoint("GET /cluster", Some(Permission::View), |_, _| Ok(Route::Cluster)),
-    endpoint("GET /hour", Some(Permission::View), |_, query| {
+    endpoint("GET /heatmap", Some(Permission::View), |_, query| {
         let word =
             |name| query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
-        let selector = word("of").zip(word("op")).ok_or("specify the operations, for example of=batch&op=disk")?;
+        let selector =
+            word("source").zip(word("op")).ok_or("specify the operations, for example source=batch&op=disk")?;
         Ok(Route::LatencyHistory(selector.0.into(), selector.1.into()))
     }),
     endpoint("GET /trace", Some(Permission::View), |_, query| {
-        Ok(Route::Traces(query_param(query, "of").unwrap_or("slowest").to_owned()))
+        Ok(Route::Traces(query_param(query, "select").unwrap_or("slowest").to_owned()))
     }),
     // `View` is not enough, because the log may contain names of keys and clients.
     endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
@@ -250,10 +251,10 @@ mod tests {
             ("POST /status", "405"),
             ("GET /cluster", "Cluster"),
             ("GET /trace", "Traces(\"slowest\")"),
-            ("GET /trace?of=last", "Traces(\"last\")"),
-            ("GET /hour?of=toy&op=write", "LatencyHistory(\"toy\", \"write\")"),
-            ("GET /hour?of=toy&op=%0a", "400"),
-            ("GET /hour", "400"),
+            ("GET /trace?select=last", "Traces(\"last\")"),
+            ("GET /heatmap?source=toy&op=write", "LatencyHistory(\"toy\", \"write\")"),
+            ("GET /heatmap?source=toy&op=%0a", "400"),
+            ("GET /heatmap", "400"),
             ("GET /connections", "Connections(Requests)"),
             ("GET /connections?by=unread", "Connections(Unread)"),
             ("GET /connections?by=age", "400"),
@@ -267,9 +268,9 @@ mod tests {
             ("GET /data/keys?at=a", "Data(\"keys\", \"at=a\")"),
             ("GET /", "File(\"\")"),
             ("GET /?x=1", "File(\"\")"),
-            ("GET /board/main.js", "File(\"/board/main.js\")"),
+            ("GET /dashboard/main.js", "File(\"/dashboard/main.js\")"),
             ("POST /", "404"),
-            ("GET /board/../status", "404"),
+            ("GET /dashboard/../status", "404"),
         ] {
             assert_eq!(describe_route(line), expected, "{line}");
         }

@@ -124,7 +124,7 @@ impl Server {
         }
         let status = self.cluster_status().await.unwrap_or_default();
         let peers = status["members"].as_array().into_iter().flatten();
-        let peers = peers.filter(|member| member["id"] != status["asked"]);
+        let peers = peers.filter(|member| member["id"] != status["queried_node"]);
         peers.filter_map(|member| member["admin"].as_str().map(str::to_owned)).collect()
     }
 
@@ -299,7 +299,7 @@ impl Server {
                 Ok(mut status) => {
                     let is_allowed = |permission| self.is_allowed(client, permission);
                     let can_write = self.can_dashboard_write();
-                    status["may"] = json!({
+                    status["permissions"] = json!({
                         "operate": can_write && is_allowed(Permission::Operate),
                         "save": can_write && is_allowed(Permission::ReadAll),
                         "read": is_allowed(Permission::ReadAll),

@@ -43,19 +43,19 @@ fn trace_json(node: u8, batch: &Trace) -> Value {
     };
     json!({
         "node": node,
-        "leads": batch.is_leader,
+        "is_leader": batch.is_leader,
         "batch": batch.index.0,
         "epoch": batch.epoch.0,
         "at_ms": batch.wall_ms,
         "commands": batch.commands,
         "bytes": batch.bytes,
-        "waited": seconds(batch.queue_time),
+        "queued": seconds(batch.queue_time),
         "disk": batch.durable_after.map(seconds),
         "followers": batch.follower_acks().map(|(id, elapsed)| (id.0, seconds(elapsed))).collect::<Vec<_>>(),
-        "decided": batch.committed_after.map(seconds),
+        "committed": batch.committed_after.map(seconds),
         "applied": batch.applied_after.map(seconds),
-        "whole": seconds(batch.total_time()),
-        "longest": { "step": step, "node": slowest_node, "took": seconds(elapsed) },
+        "total": seconds(batch.total_time()),
+        "longest": { "step": step, "node": slowest_node, "duration": seconds(elapsed) },
     })
 }
 
@@ -99,8 +99,8 @@ impl Backend {
 
 /// Keeps the traces that a leader recorded, up to `BATCHES_MAX`. Sorts the slowest first, unless `newest_first` is set.
 fn leader_traces(mut traces: Vec<Value>, newest_first: bool) -> Vec<Value> {
-    traces.retain(|batch| batch["leads"] == true);
-    let sort_field = if newest_first { "batch" } else { "whole" };
+    traces.retain(|batch| batch["is_leader"] == true);
+    let sort_field = if newest_first { "batch" } else { "total" };
     let sort_key = |batch: &Value| batch[sort_field].as_f64().unwrap_or(0.0);
     traces.sort_by(|a, b| sort_key(b).total_cmp(&sort_key(a)));
     traces.truncate(BATCHES_MAX);
@@ -154,8 +154,8 @@ mod tests {
             |traces: &[Value]| traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>();
         assert_eq!((indexes(&batches), indexes(&leader_traces(traces.clone(), true))), (vec![8, 7, 9], vec![9, 8, 7]));
         let joined = join_member_traces(batches, &traces);
-        assert_eq!(joined[1]["members"][0]["whole"], 0.09);
+        assert_eq!(joined[1]["members"][0]["total"], 0.09);
         assert_eq!(joined[0]["members"], json!([]));
-        assert_eq!(joined[0]["longest"], json!({ "step": "apply", "node": 1, "took": 0.04 }));
+        assert_eq!(joined[0]["longest"], json!({ "step": "apply", "node": 1, "duration": 0.04 }));
     }
 }

@@ -148,7 +148,7 @@ impl EventLoop {
     pub(super) fn on_accept<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         let listener = completion.slot as usize;
         if completion.result < 0 {
-            self.counters.accept_faults.add(1);
+            self.counters.accept_errors.add(1);
             let transient_errors = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
             if !completion.has_more {
                 let backoff = if transient_errors.contains(&-completion.result) { Nanos(0) } else { ACCEPT_BACKOFF };
@@ -168,7 +168,7 @@ impl EventLoop {
         if class == ConnClass::Client {
             socket::limit_unsent(fd.as_fd());
             if let Some(evicted) = self.sockets.evict() {
-                self.counters.accepts_refused.add(1);
+                self.counters.accepts_rejected.add(1);
                 self.sockets.get_mut(evicted).paused_input = Vec::new();
                 self.on_closed(now, evicted, CloseReason::Broken, stage_group);
             }
@@ -177,7 +177,7 @@ impl EventLoop {
             self.abort_oldest_closing_peer();
         }
         let Some(slot) = self.sockets.insert(fd, class, Phase::Open) else {
-            self.counters.accepts_refused.add(1);
+            self.counters.accepts_rejected.add(1);
             return;
         };
         self.counters.accepted.add(1);
@@ -255,7 +255,7 @@ impl EventLoop {
         match -completion.result {
             0 => self.on_closed(now, slot, CloseReason::Closed, stage_group),
             ..0 | libc::ECANCELED => {}
-            libc::ENOBUFS => self.counters.buffers_out.add(1),
+            libc::ENOBUFS => self.counters.buffer_shortages.add(1),
             code => self.on_closed(now, slot, close_reason(code), stage_group),
         }
         let socket = self.sockets.get_mut(slot);

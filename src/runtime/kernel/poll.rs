@@ -235,7 +235,7 @@ impl Epoll {
     }
 
     fn poll_events(&mut self, timeout: Nanos) {
-        self.counters.enters.add(1);
+        self.counters.syscalls.add(1);
         let timespec =
             Timespec { tv_sec: (timeout.0 / 1_000_000_000) as i64, tv_nsec: (timeout.0 % 1_000_000_000) as _ };
         let timespec = (timeout != Nanos::MAX).then_some(&timespec);
@@ -352,20 +352,20 @@ impl Kernel for Epoll {
 
     fn park(&mut self, timeout: Nanos) {
         self.submit_queued();
-        self.counters.parks.add(1);
+        self.counters.sleeps.add(1);
         self.poll_events(if self.completions.is_empty() { timeout } else { Nanos(0) });
     }
 
     fn park_ignoring_short_sends(&mut self, timeout: Nanos) {
         self.submit_queued();
-        self.counters.parks.add(1);
+        self.counters.sleeps.add(1);
         self.poll_events(if self.has_events { Nanos(0) } else { timeout });
     }
 
     /// Sleeps for the whole timeout before polling, because epoll would return at the first event.
     fn park_for_count(&mut self, _: usize, timeout: Nanos) {
         self.submit_queued();
-        self.counters.parks.add(1);
+        self.counters.sleeps.add(1);
         std::thread::sleep(std::time::Duration::from_nanos(timeout.0));
         self.poll_events(Nanos(0));
     }

@@ -105,8 +105,8 @@ impl Ring {
     }
 
     fn wait(&mut self, count: usize, min_wait_us: u32, timeout: Nanos) {
-        self.counters.enters.add(1);
-        self.counters.parks.add(1);
+        self.counters.syscalls.add(1);
+        self.counters.sleeps.add(1);
         let timespec = Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
         let args = SubmitArgs::new().min_wait_usec(min_wait_us);
         let submitter = self.ring.submitter();
@@ -164,7 +164,7 @@ impl Kernel for Ring {
     }
 
     fn submit(&mut self) {
-        self.counters.enters.add(1);
+        self.counters.syscalls.add(1);
         check_enter(self.ring.submit());
     }
 

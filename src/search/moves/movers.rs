@@ -82,7 +82,7 @@ impl Movers {
     }
 
     pub fn report(&self) -> Value {
-        self.nodes.values().map(|node| node.mailbox.report()).filter(|report| !report["order"].is_null()).collect()
+        self.nodes.values().map(|node| node.mailbox.report()).filter(|report| !report["command"].is_null()).collect()
     }
 
     pub fn step(&mut self, now: Nanos, [source, target]: &mut [SimCluster; 2]) {

@@ -30,10 +30,10 @@ impl Oracles {
         if counters.written_bytes.read() > 0 && level < CHECKPOINT_LEVEL {
             return Err(format!("39: node {node_id} writes pages, which an older member could not read"));
         }
-        if counters.unforeseen_commands.read() > 0 {
+        if counters.prefetch_misses.read() > 0 {
             return Err(format!("41: node {node_id} applies a command whose leaves it has not requested"));
         }
-        if counters.unfit_differences.read() > 0 {
+        if counters.failed_deltas.read() > 0 {
             return Err(format!("42: node {node_id} has received a difference that does not yield the giver's state"));
         }
         let (registers, view) = (core.apply.machine().registers().table(), self.read_views.entry(node_id).or_default());

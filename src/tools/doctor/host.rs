@@ -24,7 +24,7 @@ pub fn check_io_uring(config: &Config, report: &mut Report) {
     match runtime::probe_ring() {
         _ if config.runtime == Some(Runtime::Epoll) => report.good("io_uring", "it is disabled (--runtime epoll)"),
         Err(error) => {
-            let severity = if config.runtime.is_none() { "warning" } else { "bad" };
+            let severity = if config.runtime.is_none() { "warning" } else { "critical" };
             report.error("io_uring", severity, &error);
         }
         Ok(()) => {

@@ -135,8 +135,8 @@ fn outcome_to_json(step: &Outcome) -> Value {
         Outcome::Ranged(range) => {
             json!({ "found": range.kvs.iter().map(|kv| kv_to_json(kv, true)).collect::<Vec<_>>() })
         }
-        Outcome::Rejected(status) => json!({ "refused": format!("Refused({status:?})") }),
-        other => json!({ "refused": format!("{other:?}") }),
+        Outcome::Rejected(status) => json!({ "rejected": format!("Rejected({status:?})") }),
+        other => json!({ "rejected": format!("{other:?}") }),
     }
 }
 

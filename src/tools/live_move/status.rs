@@ -16,10 +16,10 @@ fn megabytes(bytes: &Value) -> String {
 
 /// Returns a one-line summary of the move's state.
 pub fn summary(report: &Value) -> String {
-    let (phase, load, verification) = (as_text(&report["phase"]), &report["load"], &report["proof"]);
+    let (phase, load, verification) = (as_text(&report["phase"]), &report["load"], &report["verification"]);
     let lag = match report["lag"]["ms"].as_u64() {
         None => "the lag is unknown".to_owned(),
-        Some(ms) if report["leads"] == "quorate" => format!("etcd is {ms} ms behind"),
+        Some(ms) if report["primary"] == "quorate" => format!("etcd is {ms} ms behind"),
         Some(ms) => format!("{ms} ms behind"),
     };
     match phase {
@@ -30,7 +30,7 @@ pub fn summary(report: &Value) -> String {
             megabytes(&load["bytes"]),
             megabytes(&load["total"])
         ),
-        _ if report["way_back"]["open"] == false => format!("{phase}, the way back is closed"),
+        _ if report["rollback"]["possible"] == false => format!("{phase}, the way back is closed"),
         _ if verification.is_null() => format!("{phase}, {lag}, no proof yet"),
         _ if verification["equal"] == false => {
             format!("{phase}, {lag}, DIFFERENT at revision {}", verification["revision"])
@@ -51,15 +51,15 @@ pub fn format_status(report: &Value) -> String {
         ));
         lines.extend(as_array(&report["members"]).iter().map(format_member));
     }
-    match report["way_back"]["open"].as_bool() {
+    match report["rollback"]["possible"].as_bool() {
         Some(true) => lines.push("way back  open: `quorate move back`".into()),
-        Some(false) => lines.push(format!("way back  closed: {}", as_text(&report["way_back"]["why"]))),
+        Some(false) => lines.push(format!("way back  closed: {}", as_text(&report["rollback"]["reason"]))),
         None => {}
     }
     if report["compare"]["one_in"] != 0 || report["compare"]["reads"] != 0 {
         lines.push(format!("compare   {}", format_comparison(&report["compare"])));
     }
-    lines.extend(as_text(&report["trouble"]).lines().map(|line| format!("trouble   {line}")));
+    lines.extend(as_text(&report["errors"]).lines().map(|line| format!("trouble   {line}")));
     if let Some(step) = report["next"]["step"].as_str() {
         lines.push(format!("next      `quorate move {step}`"));
         lines.extend(
@@ -78,7 +78,7 @@ fn format_member(member: &Value) -> String {
         Some(watches) => format!("{watches} other watches, {} keep-alive streams", member["keep_alives"]),
         None => "clients unknown".to_owned(),
     };
-    let role = if member["leads"] == true { "leader" } else { "follower" };
+    let role = if member["is_leader"] == true { "leader" } else { "follower" };
     format!("etcd      {url}: {} {role}, revision {}, {clients}", as_text(&member["version"]), member["revision"])
 }
 

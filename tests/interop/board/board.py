@@ -101,7 +101,7 @@ def main(program, shots=None):
         browser.driver.get(f"http://{leading['admin']}/")
         browser.sees(f"live from node {leader}")
         os.kill(leading["pid"], signal.SIGKILL)
-        browser.sees(f"since node {leader} stopped responding", f"Node {leader} is silent", "one more voter", seconds=15)
+        browser.sees(f"since node {leader} stopped responding", f"Node {leader} is unreachable", "one more voter", seconds=15)
         assert leading["admin"] not in browser.driver.current_url
         browser.look("broken-overview")
         follower = next(node for node in nodes if node["id"] != leader and node["admin"] not in browser.driver.current_url)

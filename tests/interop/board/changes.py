@@ -41,7 +41,7 @@ def history(browser, home, node):
     driver.find_element(By.LINK_TEXT, first).click()
     browser.sees('"replicas": 1')
     lines = driver.execute_async_script(
-        "const [before, after, done] = arguments; import('/board/diff.js').then(({ diff }) => done(diff(before, after)))",
+        "const [before, after, done] = arguments; import('/dashboard/diff.js').then(({ diff }) => done(diff(before, after)))",
         ["a", "b", "c", "d"], ["a", "c", "x", "d"])
     assert lines == [[" ", "a"], ["-", "b"], [" ", "c"], ["+", "x"], [" ", "d"]], lines
 

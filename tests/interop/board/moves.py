@@ -126,9 +126,9 @@ def troubled(browser):
     answer = {"revision": 7, "count": 1, "more": False, "record": record}
     difference = {"key": EVIL, "end": "", "wall_ms": time.time() * 1000, "etcd": answer, "quorate": answer | {"record": None}}
     browser.driver.execute_script(PRETEND, {
-        "colour": "red",
-        "proof": {"revision": 7, "age_s": 300, "equal": False, "failure": EVIL},
-        "trouble": f"following: {EVIL}",
+        "health": "red",
+        "verification": {"revision": 7, "age_s": 300, "equal": False, "failure": EVIL},
+        "errors": f"following: {EVIL}",
         "members": [{"url": "https://etcd-1.a-long-name.of-a-cluster.example.com:2379", "error": EVIL}],
         "lag": {"ms": None, "revisions": None, "history": [3, 5, None, 900, 40, None]},
         "compare": {"one_in": 100, "reads": 5000, "skipped": 2, "differences": 1},

@@ -8,96 +8,96 @@ tests:
   - interval: 15s
     input_series:
       - { series: 'up{job="well",instance="a"}', values: '1x120' }
-      - { series: 'quorate_leads{job="well",instance="a"}', values: '1x120' }
-      - { series: 'quorate_leads{job="well",instance="b"}', values: '0x120' }
-      - { series: 'quorate_life{job="well",instance="a"}', values: '7x60 8x60' }
-      - { series: 'quorate_elections{job="well",instance="a"}', values: '1x60 2x60' }
+      - { series: 'quorate_is_leader{job="well",instance="a"}', values: '1x120' }
+      - { series: 'quorate_is_leader{job="well",instance="b"}', values: '0x120' }
+      - { series: 'quorate_boot_count{job="well",instance="a"}', values: '7x60 8x60' }
+      - { series: 'quorate_elections_total{job="well",instance="a"}', values: '1x60 2x60' }
       - { series: 'quorate_peer_links_up{job="well",instance="a"}', values: '2x120' }
       - { series: 'quorate_peer_links{job="well",instance="a"}', values: '2x120' }
       - { series: 'quorate_commit_index{job="well",instance="a"}', values: '0+90000x120' }
       - { series: 'quorate_applied_index{job="well",instance="a"}', values: '0+90000x120' }
-      - { series: 'quorate_disk_refuses{job="well",instance="a"}', values: '0x120' }
+      - { series: 'quorate_disk_rejects_writes{job="well",instance="a"}', values: '0x120' }
       - { series: 'quorate_state_bytes{job="well",instance="a"}', values: '70x120' }
       - { series: 'quorate_state_max_bytes{job="well",instance="a"}', values: '100x120' }
       - { series: 'quorate_stage_seconds_sum{job="well",instance="a",stage="disk"}', values: '0+1x120' }
       - { series: 'quorate_stage_seconds_count{job="well",instance="a",stage="disk"}', values: '0+1000x120' }
-      - { series: 'quorate_unknown_slots{job="well",instance="a"}', values: '0x120' }
-      - { series: 'quorate_bad_supers{job="well",instance="a"}', values: '0x120' }
-      - { series: 'quorate_repairs{job="well",instance="a"}', values: '3x120' }
+      - { series: 'quorate_damaged_batches{job="well",instance="a"}', values: '0x120' }
+      - { series: 'quorate_damaged_superblocks{job="well",instance="a"}', values: '0x120' }
+      - { series: 'quorate_repaired_batches_total{job="well",instance="a"}', values: '3x120' }
       - { series: 'quorate_loop_connections{job="well",instance="a",loop="core"}', values: '500x120' }
       - { series: 'quorate_loop_connections_max{job="well",instance="a",loop="core"}', values: '1000x120' }
-      - { series: 'quorate_certificate_ends_seconds{job="well",instance="a",what="certificate",file="a.pem"}', values: '9000000x120' }
+      - { series: 'quorate_certificate_expiry_seconds{job="well",instance="a",kind="certificate",file="a.pem"}', values: '9000000x120' }
 
-      - { series: 'quorate_leads{job="lost",instance="a"}', values: '0x120' }
-      - { series: 'quorate_leads{job="lost",instance="b"}', values: '1x100 0x20' }
+      - { series: 'quorate_is_leader{job="lost",instance="a"}', values: '0x120' }
+      - { series: 'quorate_is_leader{job="lost",instance="b"}', values: '1x100 0x20' }
       - { series: 'up{job="well",instance="silent"}', values: '1x100 0x20' }
       - { series: 'up{job="another program",instance="silent"}', values: '0x120' }
-      - { series: 'quorate_life{job="well",instance="restarts"}', values: '1x100 2x5 3x5 4x10' }
-      - { series: 'quorate_elections{job="restless",instance="a"}', values: '0+0.2x120' }
+      - { series: 'quorate_boot_count{job="well",instance="restarts"}', values: '1x100 2x5 3x5 4x10' }
+      - { series: 'quorate_elections_total{job="restless",instance="a"}', values: '0+0.2x120' }
       - { series: 'quorate_peer_links_up{job="well",instance="cut off"}', values: '1x120' }
       - { series: 'quorate_peer_links{job="well",instance="cut off"}', values: '2x120' }
       - { series: 'quorate_applied_index{job="well",instance="behind"}', values: '0+70000x120' }
-      - { series: 'quorate_disk_refuses{job="well",instance="full"}', values: '0x110 1x10' }
+      - { series: 'quorate_disk_rejects_writes{job="well",instance="full"}', values: '0x110 1x10' }
       - { series: 'quorate_state_bytes{job="well",instance="nearly"}', values: '81x120' }
       - { series: 'quorate_state_max_bytes{job="well",instance="nearly"}', values: '100x120' }
       - { series: 'quorate_stage_seconds_sum{job="well",instance="slow",stage="disk"}', values: '0+60x120' }
       - { series: 'quorate_stage_seconds_count{job="well",instance="slow",stage="disk"}', values: '0+1000x120' }
-      - { series: 'quorate_repairs{job="well",instance="damaged"}', values: '0x60 1x60' }
+      - { series: 'quorate_repaired_batches_total{job="well",instance="damaged"}', values: '0x60 1x60' }
       - { series: 'quorate_loop_connections{job="well",instance="crowded",loop="core"}', values: '950x120' }
       - { series: 'quorate_loop_connections_max{job="well",instance="crowded",loop="core"}', values: '1000x120' }
-      - { series: 'quorate_certificate_ends_seconds{job="well",instance="late",what="certificate",file="b.pem"}', values: '88200x120' }
+      - { series: 'quorate_certificate_expiry_seconds{job="well",instance="late",kind="certificate",file="b.pem"}', values: '88200x120' }
 
     alert_rule_test:
-      - { eval_time: 24m, alertname: QuorateNobodyLeads, exp_alerts: [] }
+      - { eval_time: 24m, alertname: QuorateNoLeader, exp_alerts: [] }
       - eval_time: 30m
-        alertname: QuorateNobodyLeads
+        alertname: QuorateNoLeader
         exp_alerts:
           - exp_labels: { job: lost, severity: critical }
             exp_annotations:
               summary: "lost has no leader: nothing can be written"
-              runbook: docs/alarms.md#quoratenobodyleads
+              runbook: docs/alarms.md#quoratenoleader
       - eval_time: 30m
-        alertname: QuorateMemberSilent
+        alertname: QuorateMemberDown
         exp_alerts:
           - exp_labels: { job: well, instance: silent, severity: warning }
             exp_annotations:
-              summary: "silent does not answer"
-              runbook: docs/alarms.md#quoratemembersilent
+              summary: "silent is down"
+              runbook: docs/alarms.md#quoratememberdown
       - eval_time: 30m
-        alertname: QuorateRestartsOften
+        alertname: QuorateFrequentRestarts
         exp_alerts:
           - exp_labels: { job: well, instance: restarts, severity: warning }
             exp_annotations:
               summary: "restarts has been started 3 times in a quarter of an hour"
-              runbook: docs/alarms.md#quoraterestartsoften
+              runbook: docs/alarms.md#quoratefrequentrestarts
       - eval_time: 30m
-        alertname: QuorateElectsOften
+        alertname: QuorateFrequentElections
         exp_alerts:
           - exp_labels: { job: restless, severity: warning }
             exp_annotations:
               summary: "restless keeps changing its leader"
-              runbook: docs/alarms.md#quorateelectsoften
+              runbook: docs/alarms.md#quoratefrequentelections
       - eval_time: 30m
-        alertname: QuorateMembersCutOff
+        alertname: QuoratePeerUnreachable
         exp_alerts:
           - exp_labels: { job: well, instance: cut off, severity: warning }
             exp_annotations:
               summary: "cut off does not reach all other members"
-              runbook: docs/alarms.md#quoratememberscutoff
+              runbook: docs/alarms.md#quoratepeerunreachable
       - eval_time: 30m
-        alertname: QuorateLagsBehind
+        alertname: QuorateApplyLag
         exp_alerts:
           - exp_labels: { job: well, instance: behind, severity: warning }
             exp_annotations:
               summary: "behind is 2.4e+06 batches behind"
-              runbook: docs/alarms.md#quoratelagsbehind
+              runbook: docs/alarms.md#quorateapplylag
       - eval_time: 30m
-        alertname: QuorateRefusesData
+        alertname: QuorateWritesRejected
         exp_alerts:
           - exp_labels: { job: well, instance: full, severity: critical }
             exp_annotations:
-              summary: "well refuses writes that add data: no majority has disk space for them"
-              runbook: docs/alarms.md#quoraterefusesdata
+              summary: "well rejects writes that add data: no majority has disk space for them"
+              runbook: docs/alarms.md#quoratewritesrejected
       - eval_time: 30m
         alertname: QuorateStateNearlyFull
         exp_alerts:
@@ -127,9 +127,9 @@ tests:
               summary: "crowded is near its connection limit"
               runbook: docs/alarms.md#quorateconnectionsnearlyfull
       - eval_time: 30m
-        alertname: QuorateCertificateEnds
+        alertname: QuorateCertificateExpiring
         exp_alerts:
-          - exp_labels: { job: well, instance: late, what: certificate, file: b.pem, severity: warning }
+          - exp_labels: { job: well, instance: late, kind: certificate, file: b.pem, severity: warning }
             exp_annotations:
               summary: "b.pem of late expires in 1d 0h 0m 0s"
-              runbook: docs/alarms.md#quoratecertificateends
+              runbook: docs/alarms.md#quoratecertificateexpiring

@@ -56,7 +56,7 @@ impl AllEdges<'_> {
 /// Writes the counters of all edges.
 pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
     for (index, edge) in edges.iter().enumerate() {
-        let label = [("lane", &*index.to_string())];
+        let label = [("edge", &*index.to_string())];
         edge.limits.all().for_each(|metric| writer.metric("etcd", metric, &label));
     }
     let edges = AllEdges(edges);

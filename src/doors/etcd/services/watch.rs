@@ -122,7 +122,7 @@ impl Session {
         };
         if !door.watches.open(self, cx, number, &request, Consistency::Local) {
             self.drop_watch(number);
-            door.metrics.limits.watches_refused.add(1);
+            door.metrics.limits.watches_rejected.add(1);
             let reason = "too many watches: see the server's limits".into();
             self.defer(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason });
         }
@@ -147,7 +147,7 @@ impl Session {
             WatchRequest { key, end, revision: revision + 1, sub_revision: 0, with_previous: false, user: cx.user };
         if !door.watches.open(self, cx, number, &request, Consistency::Local) {
             self.drop_watch(number);
-            door.metrics.limits.watches_refused.add(1);
+            door.metrics.limits.watches_rejected.add(1);
             return 0;
         }
         number

@@ -151,10 +151,10 @@ fn calls_and_connections_per_client_are_limited() {
     let counts = world.etcd_counters.limits.all().map(|metric| (metric.name, metric.value));
     let expected = [
         ("streams", STREAMS_MAX as u64),
-        ("streams_refused", 2),
+        ("streams_rejected", 2),
         ("watches", 0),
-        ("watches_refused", 0),
-        ("connections_refused", 1),
+        ("watches_rejected", 0),
+        ("connections_rejected", 1),
     ];
     assert_eq!(counts.collect::<Vec<_>>(), expected);
 }

@@ -213,12 +213,12 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
                 let audit_name = format!("{}{suffix}", caller.audit_name).replace("anybody user", "user");
                 let action = format!("{name} {denied_path}");
                 let line = format!(
-                    "audit who=\"{audit_name}\" from=10.0.0.66:6 door=zk what=\"{}\" result=refused",
+                    "audit user=\"{audit_name}\" from=10.0.0.66:6 protocol=zk action=\"{}\" result=denied",
                     action.trim_end()
                 );
                 assert_eq!(log.matches(&line).count(), 1, "{case}: {line}: {log}");
             } else {
-                assert!(!log.contains("result=refused"), "{case}: {log}");
+                assert!(!log.contains("result=denied"), "{case}: {log}");
             }
             if caller.is_allowed {
                 assert!(frames.iter().all(|frame| frame.err != code::NO_AUTH), "{case}: {frames:?}");

@@ -104,7 +104,7 @@ impl Connections {
         match input_block {
             InputBlock::Unblocked => return self.set_paused(conn, false, net),
             InputBlock::Permits => {
-                self.counters.parked.add(1);
+                self.counters.throttled.add(1);
                 self.parked.push_back(conn);
             }
             // The session is waiting for a commit during a handshake. The client usually waits too, so pause only if it sends

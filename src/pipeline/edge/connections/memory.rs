@@ -81,7 +81,7 @@ impl Connections {
             && let Some((address_bytes, mut connections)) = clients.pop()
             && let Some((bytes, conn)) = connections.pop()
         {
-            self.counters.cut_crowded.add(1);
+            self.counters.disconnects_memory.add(1);
             self.disconnect(
                 doors,
                 conn,
@@ -101,7 +101,7 @@ impl Connections {
             if session.is_some_and(|session| doors.holds_revoked_view(session, &revoked))
                 && let Some(conn) = self.conn_at(slot)
             {
-                self.counters.cut_crowded.add(1);
+                self.counters.disconnects_memory.add(1);
                 self.disconnect(doors, conn, "--memory is used up, and its long read keeps old data in memory", net);
             }
         }

@@ -1,8 +1,8 @@
 // Clients of the cluster and their costs: connections, sessions, leases, and locks with their queues.
 
-import { order, propose } from "/board/dialog.js";
-import { DOORS, ask, bytes, count, el, number, rate, show, table } from "/board/page.js";
-import { coded, field, text } from "/board/value.js";
+import { order, propose } from "/dashboard/dialog.js";
+import { PROTOCOLS, ask, bytes, count, el, number, rate, show, table } from "/dashboard/page.js";
+import { coded, field, text } from "/dashboard/value.js";
 
 const KINDS = [["connections", "Connections"], ["sessions", "ZooKeeper sessions"], ["leases", "Leases"], ["locks", "Locks"]];
 const COSTS = [["requests", "requests"], ["watches", "watches"], ["unread", "unread bytes"]];
@@ -19,7 +19,7 @@ export async function clients(cluster, path, query, moved) {
   const own = kind === "line" ? "locks" : kind;
   const tabs = el("nav", { class: "tabs", "aria-label": "Kinds of clients" }, KINDS.map(([name, title]) =>
     el("a", { href: `#/clients/${name}`, "aria-current": own === name ? "page" : null }, title)));
-  const page = await (PAGES[kind] ?? PAGES.connections)(cluster.may, query)
+  const page = await (PAGES[kind] ?? PAGES.connections)(cluster.permissions, query)
     .catch((why) => el("p", { class: "quiet" }, `${why.message}.`));
   if (location.hash === address) show(el("h1", {}, "Clients"), tabs, page);
 }
@@ -44,20 +44,20 @@ const endLease = (id, words) => propose(`End lease ${id}?`, [
 const PAGES = {
   async connections(may, query) {
     const by = field(query, "by") || "requests";
-    const { rows, doors, silent } = await ask(`/connections?by=${by}`);
-    const all = Object.values(doors).reduce((sum, one) => sum + one, 0);
+    const { rows, protocols, unreachable } = await ask(`/connections?by=${by}`);
+    const all = Object.values(protocols).reduce((sum, one) => sum + one, 0);
     const end = ({ id, from, node }) => propose(`End the connection from ${from}?`, [
       `Node ${node} closes the connection. Pending requests may or may not take effect, as after any lost connection.`,
       "Most clients connect again at once, and keep their session, leases and locks if they do so in time. The quorum does not change.",
     ], "End the connection", () => done(`/connection/${id}`, `Node ${node} has closed the connection.`));
     return [
-      el("p", {}, all ? Object.entries(doors).map(([door, many]) => `${DOORS[door] ?? door} ${number(many)}`).join(" · ") : "No clients are connected."),
+      el("p", {}, all ? Object.entries(protocols).map(([name, many]) => `${PROTOCOLS[name] ?? name} ${number(many)}`).join(" · ") : "No clients are connected."),
       el("p", { class: "sorts" }, "Most ", COSTS.map(([name, title]) =>
         el("a", { href: `#/clients/connections?by=${name}`, "aria-current": name === by ? "true" : null }, title))),
       rows.length
         ? table("Connections", [
           ["client", (one) => el("span", { class: "code" }, one.from)],
-          ["protocol", (one) => DOORS[one.door] ?? one.door],
+          ["protocol", (one) => PROTOCOLS[one.protocol] ?? one.protocol],
           ["node", (one) => number(one.node), "number"],
           ["requests/s", (one) => rate(one.requests), "number"],
           ["watches", (one) => number(one.watches), "number"],
@@ -67,7 +67,7 @@ const PAGES = {
         ], rows)
         : null,
       most(rows, all, "connection"),
-      silent.length ? el("p", { class: "note" }, `This omits the connections of node ${silent.join(", ")}, which does not answer.`) : null,
+      unreachable.length ? el("p", { class: "note" }, `This omits the connections of node ${unreachable.join(", ")}, which does not answer.`) : null,
     ];
   },
 
@@ -108,13 +108,13 @@ const PAGES = {
   async locks(may) {
     const { rows } = await ask("/data/locks");
     const whose = { znodes: "ZooKeeper", keys: "etcd, quorate", entries: "Consul" };
-    const place = ({ of, name }) => (of === "entries" ? `#/data/entry?at=${coded(name)}` : `#/clients/line?of=${of}&at=${coded(name)}`);
+    const place = ({ kind: of, name }) => (of === "entries" ? `#/data/entry?at=${coded(name)}` : `#/clients/line?of=${of}&at=${coded(name)}`);
     return [
       rows.length
         ? table("Locks", [
           ["lock", (one) => el("a", { href: place(one) }, text(one.name))],
-          ["protocol", (one) => whose[one.of]],
-          ["waiting", (one) => (one.of === "entries" ? "–" : number(one.waiting)), "number"],
+          ["protocol", (one) => whose[one.kind]],
+          ["waiting", (one) => (one.kind === "entries" ? "–" : number(one.waiting)), "number"],
           ["held by", (one) => el("span", { class: "code" }, one.holder), "gap long"],
           ...(may.operate ? [["change", (one) => button(may, `the holder of ${text(one.name)}`, () => holder(one))]] : []),
         ], rows)
@@ -125,15 +125,15 @@ const PAGES = {
 
   async line(may, query) {
     const [of, at] = [field(query, "of"), field(query, "at")];
-    const { rows, all } = await ask(`/data/${of === "keys" ? "keys" : "znodes"}-line?at=${coded(at)}`);
+    const { rows, all } = await ask(`/data/${of === "keys" ? "keys" : "znodes"}-queue?at=${coded(at)}`);
     return [
       el("p", { class: "trail code" }, text(at)),
       rows.length
         ? table("In line", [
           [of === "keys" ? "lease" : "session", (one) => el("span", { class: "code" }, one.id)],
           ["place", (one) => (one === rows[0] ? "holds it" : number(rows.indexOf(one))), "number"],
-          [of === "keys" ? "since revision" : "sequence number", (one) => number(one.came), "number"],
-          ...(may.operate ? [["change", (one) => button(may, one.id, () => holder({ of, name: at, holder: one.id })), "gap"]] : []),
+          [of === "keys" ? "since revision" : "sequence number", (one) => number(one.sequence), "number"],
+          ...(may.operate ? [["change", (one) => button(may, one.id, () => holder({ kind: of, name: at, holder: one.id })), "gap"]] : []),
         ], rows)
         : el("p", { class: "quiet" }, "The lock is no longer held."),
       most(rows, all, "client"),
@@ -142,7 +142,7 @@ const PAGES = {
 };
 
 /// Ends the holder of a place in a lock's queue: a session or a lease.
-function holder({ of, name, holder: id }) {
-  if (of === "keys") return endLease(id, `Its place in line for ${text(name)} is given up, and all its other keys are deleted.`);
+function holder({ kind, name, holder: id }) {
+  if (kind === "keys") return endLease(id, `Its place in line for ${text(name)} is given up, and all its other keys are deleted.`);
   endSession(id, `Its place in line for ${text(name)} is released, along with everything else that it holds.`);
 }

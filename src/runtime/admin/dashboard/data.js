@@ -1,8 +1,8 @@
 // The replicated data: znodes, keys, and the Consul catalog. Lists are split into pages.
 
-import { compared } from "/board/diff.js";
-import { ask, bytes, el, number, replace, table } from "/board/page.js";
-import { coded, field, letters, text, value } from "/board/value.js";
+import { compared } from "/dashboard/diff.js";
+import { ask, bytes, el, number, replace, table } from "/dashboard/page.js";
+import { coded, field, letters, text, value } from "/dashboard/value.js";
 
 const REALMS = [
   ["znodes", "znodes"], ["keys", "keys"], ["services", "Consul services"], ["entries", "Consul keys"],

@@ -1,6 +1,6 @@
 // Explains a change before it is made, and asks the user to confirm it.
 
-import { ask, el } from "/board/page.js";
+import { ask, el } from "/dashboard/page.js";
 
 /// The longest wait for a change, in milliseconds; the cluster may take longer for it.
 const PATIENCE = 10_000;

@@ -1,7 +1,7 @@
 // The differences of two values, line by line.
 
-import { count, el } from "/board/page.js";
-import { ways } from "/board/value.js";
+import { count, el } from "/dashboard/page.js";
+import { ways } from "/dashboard/value.js";
 
 /// The most pairs of lines to compare: larger values are shown as replaced altogether.
 const PAIRS = 4_000_000;

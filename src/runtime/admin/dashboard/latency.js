@@ -1,7 +1,7 @@
 // Answers questions such as "Why was it slow at 14:03?": the last hour of one kind of operation, and below it the waits of its
 // batches.
 
-import { DOORS, KINDS, ask, el, millis, morph, number, replace, table } from "/board/page.js";
+import { PROTOCOLS, KINDS, ask, el, millis, morph, number, replace, table } from "/dashboard/page.js";
 
 const STAGES = [
   ["commit", "Until a majority has it on disk", "from the leader’s proposal to its commit"],
@@ -26,17 +26,17 @@ export async function latency(cluster, path, query, moved) {
   const [, of, op] = path.split("/");
   const kinds = cluster.kinds;
   const [first] = [...cluster.operations].sort((one, other) => other.rate - one.rate);
-  const wanted = of ? [of, op] : first ? [first.of, first.op] : kinds[0];
+  const wanted = of ? [of, op] : first ? [first.source, first.op] : kinds[0];
   if (!wanted) return replace(el("h1", {}, "Latency"), el("p", { class: "quiet" }, "No client requests yet."));
   const isThere = maps.length && document.contains(maps[0].canvas);
   if (!isThere || moved) build(kinds, wanted);
-  morph(document.getElementById("way"), way(cluster.way));
+  morph(document.getElementById("way"), way(cluster.write_breakdown));
   if (isThere && !moved && Date.now() - asked < REFRESH) return;
   asked = Date.now();
   list();
   const now = maps;
   await Promise.all(now.map(async (map) => {
-    map.hour = await ask(`/hour?of=${map.of}&op=${map.op}`).catch(() => map.hour);
+    map.hour = await ask(`/heatmap?source=${map.of}&op=${map.op}`).catch(() => map.hour);
     if (map.hour && now === maps) draw(map);
   }));
 }
@@ -45,7 +45,7 @@ export async function latency(cluster, path, query, moved) {
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => maps.filter((map) => map.hour).forEach(draw));
 
 function build(kinds, [of, op]) {
-  const title = (one, other) => `${DOORS[one] ?? one} ${KINDS[other] ?? other}`;
+  const title = (one, other) => `${PROTOCOLS[one] ?? one} ${KINDS[other] ?? other}`;
   const pages = kinds.map(([one, other]) =>
     el("a", { href: `#/latency/${one}/${other}`, "aria-current": one === of && other === op ? "page" : null }, title(one, other)));
   maps = [
@@ -61,7 +61,7 @@ function build(kinds, [of, op]) {
 
 /// The slowest batches, and where each has waited.
 async function list() {
-  const { batches } = await ask(`/trace?of=${minute === null ? "slowest" : `minute-${minute}`}`).catch(() => ({ batches: [] }));
+  const { batches } = await ask(`/trace?select=${minute === null ? "slowest" : `minute-${minute}`}`).catch(() => ({ batches: [] }));
   const place = document.getElementById("slowest");
   if (!place) return;
   const pick = (which) => () => {
@@ -70,8 +70,8 @@ async function list() {
   };
   const rows = batches.length === 0 ? el("p", { class: "note" }, "No batch is recorded for that time.") : table("Slowest batches", [
     ["time", (one) => exactly(one.at_ms / 1000)],
-    ["took, ms", (one) => millis(one.whole), "number"],
-    ["of which, ms", (one) => millis(one.longest.took), "number"],
+    ["took, ms", (one) => millis(one.total), "number"],
+    ["of which, ms", (one) => millis(one.longest.duration), "number"],
     ["for", (one) => WAITS[one.longest.step](one.longest.node)],
     ["writes", (one) => number(one.commands), "number"],
   ], batches);

@@ -1,12 +1,12 @@
 // Selects the page, updates it once a second, and switches to another member if this node fails.
 
-import { clients } from "/board/clients.js";
-import { ask, el, morph, show, takeToken, token } from "/board/page.js";
-import { data } from "/board/data.js";
-import { latency } from "/board/latency.js";
-import { move } from "/board/move.js";
-import { operate } from "/board/operate.js";
-import { overview } from "/board/overview.js";
+import { clients } from "/dashboard/clients.js";
+import { ask, el, morph, show, takeToken, token } from "/dashboard/page.js";
+import { data } from "/dashboard/data.js";
+import { latency } from "/dashboard/latency.js";
+import { move } from "/dashboard/move.js";
+import { operate } from "/dashboard/operate.js";
+import { overview } from "/dashboard/overview.js";
 
 /// Name in the address, title, function that shows the page, and whether every update redraws it.
 const PAGES = [
@@ -53,7 +53,7 @@ async function look() {
     doors ??= now;
     if (now.some((door) => !doors.includes(door)) && !isInUse()) return location.reload();
     const [, from] = /(?:^|&)from=(\d+)/.exec(place().query) ?? [];
-    say(`live from node ${cluster.asked}` + (from ? `, since node ${from} stopped responding` : ""));
+    say(`live from node ${cluster.queried_node}` + (from ? `, since node ${from} stopped responding` : ""));
     draw(first);
   } catch (why) {
     if (why.refused) {
@@ -61,7 +61,7 @@ async function look() {
       return show(el("h1", {}, "You may not see this cluster."), el("p", { class: "quiet" }, `${why.message}.`));
     }
     failed += 1;
-    const asked = cluster ? `node ${cluster.asked}` : "this node";
+    const asked = cluster ? `node ${cluster.queried_node}` : "this node";
     say(`${asked} does not answer; this page is out of date`, true);
     if (failed >= PATIENCE) await goOn();
   }
@@ -74,7 +74,7 @@ const isInUse = () =>
 /// Opens the same page at another member that answers, if this browser can reach one.
 async function goOn() {
   const isHere = (host) => ["localhost", "127.0.0.1", "[::1]"].includes(host);
-  const others = (cluster?.members ?? []).filter((member) => member.id !== cluster.asked && doors.includes(member.admin));
+  const others = (cluster?.members ?? []).filter((member) => member.id !== cluster.queried_node && doors.includes(member.admin));
   const within = others.filter(({ admin }) => !isHere(new URL(admin).hostname) || isHere(location.hostname));
   const alive = within.map(async ({ admin }) => {
     await fetch(`${admin}/healthz`, { mode: "no-cors", signal: AbortSignal.timeout(1500) });
@@ -85,8 +85,8 @@ async function goOn() {
   const rest = query.replace(/&?from=\d+/, "");
   // A token that ends with an address is valid only there.
   const shared = token()?.includes("@") === false ? `&token=${token()}` : "";
-  if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.asked}${shared}`);
-  else say(`node ${cluster?.asked ?? ""} does not answer, and no other member can be reached from here; trying again`, true);
+  if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.queried_node}${shared}`);
+  else say(`node ${cluster?.queried_node ?? ""} does not answer, and no other member can be reached from here; trying again`, true);
 }
 
 window.addEventListener("hashchange", () => {

@@ -1,7 +1,7 @@
 // A live move from etcd: both systems side by side, the lag, the proof, and the next step.
 
-import { nextStep, seal } from "/board/steps.js";
-import { ask, bytes, count, el, number, show, table } from "/board/page.js";
+import { nextStep, seal } from "/dashboard/steps.js";
+import { ask, bytes, count, el, number, show, table } from "/dashboard/page.js";
 
 const HEADLINES = {
   none: "No move is under way.",
@@ -12,7 +12,7 @@ const HEADLINES = {
   returning: "etcd is taking over. Writes wait.",
 };
 /// Each colour has a sign and a word, for readers who cannot see it.
-const COLOURS = { green: ["✓", "In step"], yellow: ["!", "Not in step"], red: ["✕", "Failed"] };
+const HEALTH = { green: ["✓", "In step"], yellow: ["!", "Not in step"], red: ["✕", "Failed"] };
 const LOADS = {
   clearing: "Removing the old copy", downloading: "Downloading a snapshot", replicating: "Replicating the snapshot",
 };
@@ -35,7 +35,7 @@ export async function move(cluster, path, query, moved) {
   let failure = null;
   try {
     report = await ask("/move");
-    differences = cluster.may.read && report.compare?.differences ? (await ask("/move/data")).differences : [];
+    differences = cluster.permissions.read && report.compare?.differences ? (await ask("/move/data")).differences : [];
   } catch (why) {
     failure = why.message;
   }
@@ -50,19 +50,19 @@ export async function move(cluster, path, query, moved) {
   const section = (...children) => el("section", {}, children);
   show(
     el("h1", {}, isClosed(report) ? "quorate leads, and the way back is closed." : HEADLINES[report.phase]),
-    section(stale, isBegun ? [verdict(report), troubles(report), sides(report)]
+    section(stale, isBegun ? [verdict(report), problems(report), sides(report)]
       : el("p", { class: "quiet" }, "This cluster is configured for a move from etcd.")),
     section(report.load && loading(report.load)),
-    section(nextStep(report, cluster.may, !failure)),
-    section(report.order && latest(report.order)),
+    section(nextStep(report, cluster.permissions, !failure)),
+    section(report.command && latest(report.command)),
     section(hasCopy && !isClosed(report) && lag(report)),
     section(isBegun && members(report)),
-    section(hasCopy && comparison(report.compare, cluster.may)),
-    section(report.way_back && seal(cluster.may)),
+    section(hasCopy && comparison(report.compare, cluster.permissions)),
+    section(report.rollback && seal(cluster.permissions)),
   );
 }
 
-const isClosed = (report) => report.way_back?.open === false;
+const isClosed = (report) => report.rollback?.possible === false;
 const code = (text) => el("code", { class: "flag" }, text);
 const age = (seconds) => (seconds < 120 ? `${number(seconds)}\u00a0s` : `${number(Math.floor(seconds / 60))}\u00a0min`);
 const facts = (all) =>
@@ -83,38 +83,38 @@ function introduction() {
 }
 
 function verdict(report) {
-  const { colour, proof, phase } = report;
-  const [sign, word] = COLOURS[colour];
-  const words = isClosed(report) ? `The way back is closed: ${report.way_back.why}.`
+  const { health, verification, phase } = report;
+  const [sign, word] = HEALTH[health];
+  const words = isClosed(report) ? `The way back is closed: ${report.rollback.reason}.`
     : phase === "loading" ? "Clients cannot read the copy until it is complete."
-      : !proof ? "There is no proof yet that both systems hold the same data."
-        : !proof.equal ? `The proof failed ${age(proof.age_s)} ago: ${proof.failure}.`
-          : `Both systems were proven equal ${age(proof.age_s)} ago, at revision ${number(proof.revision)}.`;
-  return el("p", { class: `verdict ${colour}` },
+      : !verification ? "There is no proof yet that both systems hold the same data."
+        : !verification.equal ? `The proof failed ${age(verification.age_s)} ago: ${verification.failure}.`
+          : `Both systems were proven equal ${age(verification.age_s)} ago, at revision ${number(verification.revision)}.`;
+  return el("p", { class: `verdict ${health}` },
     el("b", {}, el("span", { "aria-hidden": "true" }, `${sign} `), `${word}.`), ` ${words}`);
 }
 
-function troubles({ trouble }) {
+function problems({ errors }) {
   return el("ul", { class: "findings", "aria-label": "What is wrong" },
-    trouble.split("\n").filter(Boolean).map((line) => el("li", { class: "warning" }, el("b", {}, "Trouble"), " with ", line)));
+    errors.split("\n").filter(Boolean).map((line) => el("li", { class: "warning" }, el("b", {}, "Trouble"), " with ", line)));
 }
 
 /// The two systems, and an arrow from the one that leads to the one that follows.
 function sides(report) {
-  const { leads, phase, lag } = report;
+  const { primary, phase, lag } = report;
   const there = report.members.filter((one) => !one.error);
   const most = (key, tell) => (there.length ? tell(Math.max(...there.map((one) => one[key]))) : "unknown");
   const isCounted = there.length > 0 && there.every((one) => one.watches !== null);
   const side = (name, isLeader, role, all) => el("div", { class: isLeader ? "side leads" : "side" },
-    el("h2", {}, name, el("span", {}, isLeader ? "leads" : leads === "nobody" ? "waits" : role)), facts(all));
-  const flows = leads !== "nobody" && !isClosed(report);
+    el("h2", {}, name, el("span", {}, isLeader ? "leads" : primary === "none" ? "waits" : role)), facts(all));
+  const flows = primary !== "none" && !isClosed(report);
   const [label, line] = !flows ? ["No changes are copied", "M2,12H22M42,12H62M28,4V20M36,4V20"]
-    : leads === "old" ? ["Changes go from etcd to quorate", "M2,12H62M52,3L62,12L52,21"]
+    : primary === "etcd" ? ["Changes go from etcd to quorate", "M2,12H62M52,3L62,12L52,21"]
       : ["Changes go from quorate to etcd", "M2,12H62M12,3L2,12L12,21"];
   const words = !flows ? "stopped" : phase === "loading" ? "snapshot"
     : lag.ms === null ? "lag unknown" : `${number(lag.ms)} ms behind`;
   return el("div", { class: "sides" },
-    side("etcd", leads === "old", isClosed(report) ? "left behind" : "follows", [
+    side("etcd", primary === "etcd", isClosed(report) ? "left behind" : "follows", [
       ["revision", most("revision", number)],
       ["members that answer", `${there.length} of ${report.members.length}`],
       ["other clients’ watches", isCounted ? number(there.reduce((sum, one) => sum + one.watches, 0)) : "unknown"],
@@ -122,7 +122,7 @@ function sides(report) {
     ]),
     el("p", { class: flows ? "flow" : "flow stopped" },
       el("svg", { viewBox: "0 0 64 24", role: "img", "aria-label": label }, el("path", { d: line })), words),
-    side("quorate", leads === "quorate", phase === "loading" ? "loads" : "follows", [
+    side("quorate", primary === "quorate", phase === "loading" ? "loads" : "follows", [
       ["revision", number(report.revision)], ["keys", number(report.keys)],
       ["leases", number(report.leases)], ["data", bytes(report.bytes)],
     ]));
@@ -139,12 +139,12 @@ function loading({ step, bytes: done, total }) {
 /// The steps of the running order, or of the last one.
 function latest({ steps, notes, done, error, pause_ms: pause }) {
   if (done && !error && steps.length + notes.length === 0) return null;
-  const isRehearsal = steps.some(({ what }) => what.includes("in place of the fence"));
+  const isRehearsal = steps.some(({ name }) => name.includes("in place of the fence"));
   const result = pause === null ? "Done." : `${isRehearsal ? "Predicted" : "Done"}: no writes for ${number(pause)} ms.`;
   const took = (ms) => `${ms < 100 ? ms.toFixed(1) : number(ms)} ms`;
   return [
     el("h2", {}, done ? "The last step" : "The step under way"),
-    el("ol", { class: "steps" }, steps.map(({ what, ms }) => el("li", {}, el("span", {}, what), el("span", {}, took(ms))))),
+    el("ol", { class: "steps" }, steps.map(({ name, ms }) => el("li", {}, el("span", {}, name), el("span", {}, took(ms))))),
     notes.map((text) => el("p", { class: "note" }, text)),
     error ? error.split("\n").map((line) => el("p", { class: "bad" }, `Not done: ${line}.`))
       : el("p", {}, done ? result : "In progress."),
@@ -177,7 +177,7 @@ function members({ members }) {
     el("h2", {}, "etcd’s members and their clients"),
     table("etcd’s members", [
       ["member", (one) => one.url, "wraps"],
-      ["role", (one) => (one.error ? [`silent: ${one.error}`, "bad long"] : one.leads ? "leader" : "follower"), "wraps"],
+      ["role", (one) => (one.error ? [`unreachable: ${one.error}`, "bad long"] : one.is_leader ? "leader" : "follower"), "wraps"],
       ["version", told((one) => one.version)],
       ["revision", told((one) => number(one.revision)), "number"],
       ["watches", clients("watches"), "number"],

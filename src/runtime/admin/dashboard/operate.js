@@ -1,11 +1,11 @@
 // The leader, the members and the snapshots of the cluster. Each change is first explained, with its effect on the quorum.
 
-import { order, propose } from "/board/dialog.js";
-import { bytes, count, el, number, show, table, token } from "/board/page.js";
+import { order, propose } from "/dashboard/dialog.js";
+import { bytes, count, el, number, show, table, token } from "/dashboard/page.js";
 
 export function operate(cluster) {
-  const { members, may, plan } = cluster;
-  const voters = members.filter((one) => one.votes);
+  const { members, permissions: may, plan } = cluster;
+  const voters = members.filter((one) => one.is_voter);
   const there = voters.filter((one) => !one.error);
   const quorum = { voters: voters.length, there: there.length };
   const lead = cluster.leader ? `Node ${cluster.leader} leads` : "There is no leader, so nothing can be changed";
@@ -39,19 +39,19 @@ function bears({ voters, there }, when) {
 
 const under = "The change is in progress. This page shows the remaining steps.";
 
-function people({ members, leader, may }, quorum) {
+function people({ members, leader, permissions: may }, quorum) {
   const acts = (one) => {
     if (!may.operate) return null;
     const button = (text, act) => el("button", { onclick: act, "aria-label": `${text}: node ${one.id}` }, `${text}…`);
     return el("span", { class: "acts" },
-      one.votes && !one.error && one.id !== leader ? button("Make it lead", () => transfer(one, leader)) : null,
-      !one.votes ? button("Give it a vote", () => promote(one, quorum)) : null,
+      one.is_voter && !one.error && one.id !== leader ? button("Make it lead", () => transfer(one, leader)) : null,
+      !one.is_voter ? button("Give it a vote", () => promote(one, quorum)) : null,
       members.length > 1 ? button("Remove", () => remove(one, leader, quorum)) : null);
   };
   return table("Members", [
     ["node", (one) => [el("span", { class: "narrow" }, "node "), number(one.id)]],
-    ["role", (one) => (one.error ? ["silent", "bad"] : one.role)],
-    ["vote", (one) => (one.votes ? "yes" : "no")],
+    ["role", (one) => (one.error ? ["unreachable", "bad"] : one.role)],
+    ["vote", (one) => (one.is_voter ? "yes" : "no")],
     ["peer address", (one) => one.address || "none", "long"],
     ["batches behind", (one) => (one.error ? "–" : number(one.lag)), "number"],
     ...(may.operate ? [["change", acts, "gap long"]] : []),
@@ -73,7 +73,7 @@ function promote({ id, error }, { voters, there }) {
   ], "Give it a vote", async () => ((await order("POST", `/member/${id}?role=voter`)) ? `Node ${id} votes.` : under));
 }
 
-function remove({ id, votes, error }, leader, { voters, there }) {
+function remove({ id, is_voter: votes, error }, leader, { voters, there }) {
   propose(`Remove node ${id}?`, [
     `The node stops replicating, and its clients must move to another member. Stop its process afterwards. To rejoin, it needs a new data directory.`,
     id === leader && "It leads: writes wait until another member is elected. Transfer leadership first to avoid that.",
@@ -108,10 +108,10 @@ function joining({ cluster, members }, { voters, there }) {
 
 function underWay(plan, may) {
   const words = (step) =>
-    step.learn ? `Node ${step.learn} joins at ${step.address}, without a vote.`
+    step.add_learner ? `Node ${step.add_learner} joins at ${step.address}, without a vote.`
       : step.promote ? `Node ${step.promote} gets a vote, once it has caught up.`
         : step.remove ? `Node ${step.remove} is removed.`
-          : `Node ${step.move} is reached at ${step.address}.`;
+          : `Node ${step.update} is reached at ${step.address}.`;
   const giveUp = () => propose("Cancel the remaining steps?", [
     "Completed steps are not undone: see the list of members.",
   ], "Drop the plan", async () => ((await order("DELETE", "/plan")) ? "The remaining steps are cancelled." : under));
@@ -121,18 +121,18 @@ function underWay(plan, may) {
     may.operate ? el("p", {}, el("button", { onclick: giveUp }, "Drop the plan…")) : null);
 }
 
-function snapshot({ asked, members, may }) {
-  const own = members.find((one) => one.id === asked);
-  const size = bytes(own?.disk?.state ?? 0);
+function snapshot({ queried_node: node, members, permissions: may }) {
+  const own = members.find((one) => one.id === node);
+  const size = bytes(own?.disk?.state_bytes ?? 0);
   const take = () => propose("Take a snapshot?", [
     `Every member writes the whole state, about ${size}, to its disk beside its log. Clients are served meanwhile, and the quorum does not change.`,
     "The file contains all data, regardless of permissions, and password hashes: keep it as safe as the cluster itself.",
   ], "Take a snapshot", async () => {
     const said = await order("POST", "/snapshot");
-    return said ? `The snapshot will end at batch ${number(said.index)}. This page offers it as soon as node ${asked} has written it.` : under;
+    return said ? `The snapshot will end at batch ${number(said.index)}. This page offers it as soon as node ${node} has written it.` : under;
   });
   return el("section", {},
-    el("p", {}, own?.snapshot ? `The newest snapshot of node ${asked} ends at batch ${number(own.snapshot)}.` : `Node ${asked} has none yet.`),
+    el("p", {}, own?.snapshot ? `The newest snapshot of node ${node} ends at batch ${number(own.snapshot)}.` : `Node ${node} has none yet.`),
     el("p", { class: "acts" },
       may.save ? el("button", { onclick: take }, "Take a snapshot…") : null,
       may.read && own?.snapshot ? el("a", { href: token() ? `/snapshot?token=${token()}` : "/snapshot", download: `quorate-${own.snapshot}.snapshot` }, "Download the newest") : null),

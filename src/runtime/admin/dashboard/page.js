@@ -35,7 +35,7 @@ export const show = (...children) =>
 export const replace = (...children) => document.getElementById("main").replaceChildren(...children.flat(9).filter(Boolean));
 
 /// Names of protocols and operations for users.
-export const DOORS = {
+export const PROTOCOLS = {
   native: "quorate", zk: "ZooKeeper", etcd: "etcd", consul: "Consul", consul_dns: "Consul DNS", gone: "closed connections",
 };
 export const KINDS = { write: "writes", read: "reads", read_local: "local reads" };

@@ -1,7 +1,7 @@
 // The buttons of the page "Move". Each step that changes something is first explained.
 
-import { order, propose } from "/board/dialog.js";
-import { ask, el, number } from "/board/page.js";
+import { order, propose } from "/dashboard/dialog.js";
+import { ask, el, number } from "/dashboard/page.js";
 
 /// The flags that override a blocker, and what the user confirms with each. A blocker's text names its flag.
 const OVERRIDES = [
@@ -19,8 +19,8 @@ let refusal = null;
 
 /// `isCurrent` is false if the report is an old one.
 export function nextStep(report, may, isCurrent) {
-  const { next, phase, proof, way_back: way } = report;
-  const isFree = isCurrent && report.order?.done !== false;
+  const { next, phase, verification, rollback } = report;
+  const isFree = isCurrent && report.command?.done !== false;
   const isUsed = phase === "none" && report.revision > 1;
   const blockers = isUsed ? ["this cluster has data of its own. After a move, remove the `move-*` keys"] : next.blockers;
   const button = (text, act, reasons = [], kind = null) =>
@@ -31,10 +31,10 @@ export function nextStep(report, may, isCurrent) {
     ]],
     switch: () => ["Move the clients to quorate, then switch. A rehearsal predicts the pause, and stops no writes.", [
       button("Switch…", () => takeOver(blockers), blockers, "go"), button("Rehearse", () => begin("rehearse"), blockers),
-      proof?.equal === false && button("Load again…", () => start(true)),
+      verification?.equal === false && button("Load again…", () => start(true)),
     ]],
-    finish: () => [way.open ? "Finish the move when you no longer need the way back." : "Finish the move.", [
-      button("Finish…", () => finish(may), blockers, "go"), button("Back…", back, way.blockers),
+    finish: () => [rollback.possible ? "Finish the move when you no longer need the way back." : "Finish the move.", [
+      button("Finish…", () => finish(may), blockers, "go"), button("Back…", back, rollback.blockers),
     ]],
   }[next.step]?.() ?? ["Wait for this phase to end.", []];
   const reason = (name) => (text) => el("li", { class: "warning" },
@@ -47,7 +47,7 @@ export function nextStep(report, may, isCurrent) {
         ", or see ", el("a", { href: "#/operate" }, "Operate"), " for the rights."),
     refusal && el("p", { class: "bad", role: "status" }, `Not done: ${refusal}.`),
     el("ul", { class: "findings", "aria-label": "What stands in the way" },
-      blockers.map(reason(next.step === "start" ? "Start" : "Switch")), way?.blockers.map(reason("Back"))),
+      blockers.map(reason(next.step === "start" ? "Start" : "Switch")), rollback?.blockers.map(reason("Back"))),
   ];
 }
 
@@ -67,9 +67,9 @@ async function carryOut(target) {
   if (!accepted) throw unknown("the leader has not answered");
   for (;;) {
     const report = await ask("/move").catch(() => null);
-    if (report?.order?.id !== accepted.order) throw unknown("the leader has changed, or does not answer");
-    if (report.order.error) throw new Error(report.order.error.split("\n").join("; "));
-    if (report.order.done) return report.order;
+    if (report?.command?.id !== accepted.command) throw unknown("the leader has changed, or does not answer");
+    if (report.command.error) throw new Error(report.command.error.split("\n").join("; "));
+    if (report.command.done) return report.command;
     await new Promise((done) => setTimeout(done, LOOK));
   }
 }

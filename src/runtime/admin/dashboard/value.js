@@ -1,6 +1,6 @@
 // Keys and values. They travel as strings with one letter per byte, and are shown in readable forms.
 
-import { bytes, el } from "/board/page.js";
+import { bytes, el } from "/dashboard/page.js";
 
 const raw = (letters) => Uint8Array.from(letters, (letter) => letter.charCodeAt(0));
 export const text = (letters) => new TextDecoder().decode(raw(letters));

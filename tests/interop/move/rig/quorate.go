@@ -161,18 +161,18 @@ func (q *Quorate) moveWords(words ...string) []string {
 
 // Status is the output of `quorate move status --json`.
 type Status struct {
-	Compacted int64
-	Phase     string
-	Revision  int64
-	Proof     *struct {
+	Compacted    int64
+	Phase        string
+	Revision     int64
+	Verification *struct {
 		Revision int64
 		Equal    bool
 	}
-	WayBack *struct {
-		Open bool
-		Why  string
-	} `json:"way_back"`
-	Trouble string
+	Rollback *struct {
+		Possible bool
+		Reason   string
+	}
+	Errors  string
 	Compare struct {
 		OneIn              int64 `json:"one_in"`
 		Reads, Differences int64
@@ -181,7 +181,7 @@ type Status struct {
 }
 
 // Proven says whether the last proof has found both systems equal.
-func (s Status) Proven() bool { return s.Proof != nil && s.Proof.Equal }
+func (s Status) Proven() bool { return s.Verification != nil && s.Verification.Equal }
 
 // chart matches the part of a status that is too long for a message.
 var chart = regexp.MustCompile(`"history": ?\[[^]]*\],? ?`)

@@ -197,10 +197,10 @@ func (t *trip) recover(f fault, struckIn string, began time.Time) rig.Status {
 		"fault": f.name, "struck_in": struckIn, "ended_in": status.Phase,
 		"pause_ms": milliseconds(pause), "recovered_ms": milliseconds(time.Since(began)),
 	})
-	expect(status.Proof == nil || status.Proof.Equal, "the proof has failed after %s: %s", f.name, status.Text)
-	closed := status.Phase == "leading" && status.WayBack != nil && !status.WayBack.Open
+	expect(status.Verification == nil || status.Verification.Equal, "the proof has failed after %s: %s", f.name, status.Text)
+	closed := status.Phase == "leading" && status.Rollback != nil && !status.Rollback.Possible
 	if closed {
-		open := func(status rig.Status) bool { return status.WayBack != nil && status.WayBack.Open }
+		open := func(status rig.Status) bool { return status.Rollback != nil && status.Rollback.Possible }
 		must(t.quorate.Await("the way back after "+f.name, 20*time.Second, open))
 	}
 	return status

@@ -213,5 +213,5 @@ func (t *trip) end() {
 		expect(len(names) == 0, "etcd is left with users: %v", names)
 	}
 	status := t.expectPhase("following")
-	expect(status.Proof == nil || status.Proof.Equal, "quorate's own proof has failed: %s", status.Text)
+	expect(status.Verification == nil || status.Verification.Equal, "quorate's own proof has failed: %s", status.Text)
 }
