@@ -64,10 +64,10 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
     let dir = tmp.path().join("data");
     std::fs::create_dir(&dir).unwrap();
-    assert_rejected(&dir, &[], &["super is missing", "quorate format"]);
+    assert_rejected(&dir, &[], &["`super`) is missing", "quorate format"]);
 
     std::fs::write(dir.join("super"), vec![0x5a; 32 << 10]).unwrap();
-    assert_rejected(&dir, &[], &["super at offset 0", "is not quorate's", "pass the directory"]);
+    assert_rejected(&dir, &[], &["super at offset 0", "not written by quorate", "pass the directory"]);
     let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
     assert!(failed && output.contains("exists already"), "{output}");
     std::fs::remove_file(dir.join("super")).unwrap();
@@ -105,13 +105,13 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     let mut corrupted = original.clone();
     (0..4).for_each(|n| corrupted[n * copy_len + 100] ^= 1);
     std::fs::write(dir.join("super"), &corrupted).unwrap();
-    assert_rejected(&dir, &[], &["super is damaged at offset", "replace this member"]);
+    assert_rejected(&dir, &[], &["the superblock is damaged at offset", "replace this member"]);
     std::fs::write(dir.join("super"), &original).unwrap();
 
     let segment = dir.join("segment-00001");
     let length = std::fs::metadata(&segment).unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&segment).unwrap().set_len(length / 2).unwrap();
-    assert_rejected(&dir, &[], &["segment-00001 ends at offset", "cut short"]);
+    assert_rejected(&dir, &[], &["segment-00001 ends at offset", "truncated"]);
     std::fs::remove_file(&segment).unwrap();
     assert_rejected(&dir, &[], &["segment-00001 is missing", "replace this member"]);
 }

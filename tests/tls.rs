@@ -206,7 +206,7 @@ fn check_doors_with_tls(runtime: &str) {
     let expected_error = |rejection: Result<Client, String>| rejection.err().expect("the client must be refused");
     let rejection =
         |ca: &Path, credentials| expected_error(connect(native, ca, credentials, Duration::from_millis(500)));
-    assert!(rejection(&untrusted.ca, Some(&ann)).contains("another authority"));
+    assert!(rejection(&untrusted.ca, Some(&ann)).contains("unknown CA"));
     for (label, credentials) in
         [("none", None), ("a stranger's", Some(&foreign_cert)), ("an expired one", Some(&expired))]
     {
@@ -305,7 +305,7 @@ fn unusable_certificates_are_rejected_at_startup() {
     let cluster_flags = flags(&[("members", &members), ("cluster", &"0123456789abcdef0123456789abcdef")]);
     for (credentials, ca, extra_args, expected) in [
         (&expired, &trusted.ca, vec![], "expired"),
-        (&good, &untrusted.ca, vec![], "another authority"),
+        (&good, &untrusted.ca, vec![], "unknown CA"),
         (&mismatched, &trusted.ca, vec![], "not the key"),
         (&missing, &trusted.ca, vec![], "nothing"),
         (&empty, &trusted.ca, vec![], "no certificate"),

@@ -109,7 +109,7 @@ fn every_protocol_goes_through_tls() {
 
         let output = run(protocol, &server, &["--tls-ca", &path_of("other.pem")]);
         assert_eq!(output.status.code(), Some(3));
-        assert!(stderr(&output).contains("another authority"), "{protocol}: {}", stderr(&output));
+        assert!(stderr(&output).contains("unknown CA"), "{protocol}: {}", stderr(&output));
         let output = run(protocol, &server, &["--tls-ca", &path_of("ca.pem"), "--tls-name", "example.org"]);
         assert_eq!(output.status.code(), Some(3), "{protocol}: {}", stderr(&output));
         let output = run(protocol, &server, &["--tls-ca", &path_of("key.pem")]);

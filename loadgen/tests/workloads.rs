@@ -284,12 +284,8 @@ impl Condition {
 const ATTEMPTS: usize = 5;
 
 /// The error messages that clients report when a server has lost its leader.
-const LEADERLESS_ERRORS: [&str; 4] = [
-    "connection lost",
-    "the server closed the connection",
-    "it may or may not have been carried out",
-    "no quorum confirmed the read",
-];
+const LEADERLESS_ERRORS: [&str; 4] =
+    ["connection lost", "the server closed the connection", "the outcome is unknown", "no quorum confirmed the read"];
 
 /// Why a run did not meet its conditions.
 enum CaseError {

@@ -27,7 +27,7 @@ impl Permission {
 impl std::fmt::Display for Permission {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Permission::View => "see",
+            Permission::View => "view the status",
             Permission::Operate => "operate",
             Permission::ReadAll => "read all data",
         })
@@ -84,16 +84,16 @@ pub fn denied_message(identity: Option<&Identity>, permission: Permission, requi
     let key = permission.config_key();
     match identity {
         Some(Identity { subject, .. }) if !subject.is_empty() => format!(
-            "{subject} lacks the right to {permission}; to grant it, set {key} = [{subject:?}] in the configuration of each node \
-             (--{key})"
+            "{subject} lacks permission to {permission}; to grant it, set {key} = [{subject:?}] in the configuration of each \
+             node (--{key})"
         ),
         _ if requires_cert => format!(
-            "a client that presents no certificate with a subject lacks the right to {permission}; present one (--tls-cert) whose \
-             subject is listed under {key} in the configuration of each node (--{key})"
+            "a client that presents no certificate with a subject lacks permission to {permission}; present one (--tls-cert) \
+             whose subject is listed under {key} in the configuration of each node (--{key})"
         ),
         _ => format!(
-            "no client has the right to {permission}; to grant it to all clients of this port, set {key} = [\"{ANYBODY}\"] in the \
-             configuration of each node (--{key})"
+            "no client has permission to {permission}; to grant it to all clients of this port, set {key} = [\"{ANYBODY}\"] in \
+             the configuration of each node (--{key})"
         ),
     }
 }

@@ -5,7 +5,7 @@ use quorate_protocol::ops::{Delete, Grant, Op, Put, Query, Range, Sort, Txn, Wri
 use crate::responses::{self, Deleted, Kv, Lease, Outcome, Ranged, Totals};
 use crate::{Error, Pipe, RequestId};
 
-const UNEXPECTED_REPLY: Error = Error::Protocol("a reply to another operation");
+const UNEXPECTED_REPLY: Error = Error::Protocol("the response belongs to another operation");
 
 /// Passes the signatures and the documentation of all operations to a macro that defines a client's methods.
 macro_rules! operations {

@@ -41,7 +41,7 @@ impl Connection {
     ) -> io::Result<Connection> {
         let deadline = Instant::now() + timeout;
         let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-        let mut last_error = io::Error::new(ErrorKind::NotFound, format!("{server} names no address"));
+        let mut last_error = io::Error::new(ErrorKind::NotFound, format!("{server} does not resolve to an address"));
         for address in server.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
                 Ok(stream) => {
@@ -81,12 +81,13 @@ impl Connection {
                 {
                     return Err(io::Error::new(ErrorKind::ConnectionRefused, error_code));
                 }
-                let welcome = welcome.ok_or_else(|| invalid_data("no welcome: is this a native door?"))?;
+                let welcome =
+                    welcome.ok_or_else(|| invalid_data("the handshake failed: is this quorate's native port?"))?;
                 conn.body_max = welcome.body_max as usize;
                 return Ok(conn);
             }
             if !conn.receive(deadline)? {
-                return Err(io::Error::new(ErrorKind::TimedOut, "no welcome in time"));
+                return Err(io::Error::new(ErrorKind::TimedOut, "the handshake timed out"));
             }
         }
     }
@@ -174,7 +175,7 @@ impl Connection {
                 self.consumed = total - rest.len();
                 Ok(Some((header, body)))
             }
-            Err(_) => Err(invalid_data("a frame of another version")),
+            Err(_) => Err(invalid_data("the frame has an unsupported version")),
         }
     }
 }

@@ -12,24 +12,22 @@ pub enum Error {
     #[error("refused: {0}")]
     Rejected(Status),
     /// The server's door rejected the request. Nothing was changed.
-    #[error("refused at the door: {0}")]
+    #[error("the server rejected the request: {0}")]
     Door(ErrorCode),
     /// The write may or may not have been applied.
-    #[error(
-        "the connection broke, or its server lost track, after the write was sent: it may or may not have been carried out"
-    )]
+    #[error("the outcome is unknown: the connection or the server failed after the write was sent")]
     Unknown,
     /// No response arrived in time. As with `Unknown`, a write may or may not have been applied.
-    #[error("no answer within {0:?}; a write may still be carried out")]
+    #[error("no response within {0:?}; a write may still take effect")]
     TimedOut(Duration),
-    #[error("no server of {servers:?} took a connection within {waited:?}; the last said: {last_error}")]
+    #[error("no server of {servers:?} accepted a connection within {waited:?}; the last error: {last_error}")]
     Unreachable { servers: Vec<String>, waited: Duration, last_error: String },
     /// The exactly-once session expired before the outcome of this write was known. The next write opens another session.
-    #[error("the exactly-once session has expired; whether this write was carried out is not known")]
+    #[error("the exactly-once session has expired; the outcome of this write is unknown")]
     SessionExpired,
-    #[error("the request takes {length} bytes, a server takes {max}; split it")]
+    #[error("the request has {length} bytes, and the limit is {max}; split it")]
     TooLong { length: usize, max: usize },
-    #[error("a server sent what no server of ours sends: {0}")]
+    #[error("the server sent an invalid response: {0}")]
     Protocol(&'static str),
     /// The thread of an async client could not start, or has panicked.
     #[error("the client's thread is not running: {0}; connect again")]
@@ -43,13 +41,13 @@ impl Error {
             return match ErrorCode::from_code(code) {
                 Some(ErrorCode::UnknownOutcome) => Error::Unknown,
                 Some(error_code) => Error::Door(error_code),
-                None => Error::Protocol("a fault that this client does not know"),
+                None => Error::Protocol("unknown fault code"),
             };
         }
         match Status::from_code(code) {
             Some(Status::SessionExpired) => Error::SessionExpired,
             Some(status) => Error::Rejected(status),
-            None => Error::Protocol("a status that this client does not know"),
+            None => Error::Protocol("unknown status code"),
         }
     }
 

@@ -163,7 +163,7 @@ impl Pipe {
                 return result;
             }
             if !self.outstanding.contains_key(&request_id.0) {
-                return Err(Error::Protocol("the ticket was finished before"));
+                return Err(Error::Protocol("the request has already completed"));
             }
             if Instant::now() >= deadline {
                 return Err(self.abandon(request_id));
@@ -545,7 +545,7 @@ impl Pipe {
 }
 
 fn parse_session_reply(mut reply: &[u8]) -> Result<(u64, OpenSession), Error> {
-    let malformed = Error::Protocol("a session's opening without its id");
+    let malformed = Error::Protocol("the response lacks the session id");
     let reply = Reply::decode(&mut reply).ok_or(malformed.clone())?;
     if reply.status != Status::Ok {
         return Err(Error::Rejected(reply.status));

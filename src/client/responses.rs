@@ -90,7 +90,7 @@ pub struct Totals {
     pub leases: u64,
 }
 
-const MALFORMED_REPLY: Error = Error::Protocol("a reply of another shape");
+const MALFORMED_REPLY: Error = Error::Protocol("the response has an unexpected type");
 
 impl From<Record<'_>> for Kv {
     fn from(record: Record<'_>) -> Kv {

@@ -68,7 +68,7 @@ impl Watches {
     /// Returns the oldest buffered changes, or else the error that ended the watch. Returns `None` if there is neither.
     pub(super) fn take(&mut self, id: u64) -> Option<Result<Changes, Error>> {
         let Some(watch) = self.0.get_mut(&id) else {
-            return Some(Err(Error::Protocol("the watch was cancelled before")));
+            return Some(Err(Error::Protocol("the watch has already been cancelled")));
         };
         watch.received.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
     }

@@ -11,20 +11,20 @@ pub enum OpenError {
     Disk(#[from] DiskFault),
 
     #[error(
-        "super is missing: this directory was never formatted; run `quorate format` for a new member, or pass \
-         the directory that holds this node's data"
+        "the superblock (the file `super`) is missing: this directory was never formatted; run `quorate format` for a new \
+         member, or pass the directory that holds this node's data"
     )]
     NotFormatted,
 
     #[error(
-        "super is missing but {file} exists: part of the data directory is lost; restore super, or replace this member by a \
-         new one"
+        "the superblock (the file `super`) is missing but {file} exists: part of the data directory is lost; restore that file, \
+         or replace this member by a new one"
     )]
     SuperblockMissing { file: File },
 
     #[error(
-        "super is all zeros: formatting was interrupted; this node has never voted, so empty the directory and run `quorate \
-         format` again"
+        "the superblock is all zeros: formatting was interrupted; this node has never voted, so empty the directory and run \
+         `quorate format` again"
     )]
     FormatInterrupted,
 
@@ -34,7 +34,7 @@ pub enum OpenError {
     #[error("{file} exists already; format only an empty directory, or pass another one")]
     Exists { file: File },
 
-    #[error("{file} at offset {offset} is not quorate's; pass the directory that holds this node's data")]
+    #[error("{file} at offset {offset} was not written by quorate; pass the directory that holds this node's data")]
     ForeignFile { file: File, offset: u64 },
 
     #[error(
@@ -55,23 +55,23 @@ pub enum OpenError {
     )]
     UnsupportedFormat { file: File, offset: u64, found: u16, supported: u16, written_by: Build, current_build: Build },
 
-    #[error("{file} is missing, it held a part of the log; restore it, or replace this member by a new one")]
+    #[error("{file} is missing, and it held a part of the log; restore it, or replace this member by a new one")]
     Missing { file: File },
 
     #[error(
-        "{file} ends at offset {actual}, it must be {expected} bytes; it was cut short: restore it, or replace this \
+        "{file} ends at offset {actual}, but must have {expected} bytes; it was truncated: restore it, or replace this \
          member by a new one"
     )]
     Truncated { file: File, actual: u64, expected: u64 },
 
     #[error(
-        "super is damaged at offset {offset}: {reason}; this node's promises are lost: replace this member by a new one"
+        "the superblock is damaged at offset {offset}: {reason}; this node's votes are lost: replace this member by a new one"
     )]
     SuperblockDamaged { offset: u64, reason: &'static str },
 
     #[error(
-        "super is older than {file} at offset {offset}: an old copy was restored, or its writes were lost; this node's \
-         promises are lost: replace this member by a new one"
+        "the superblock is older than {file} at offset {offset}: an old copy was restored, or its writes were lost; this node's \
+         votes are lost: replace this member by a new one"
     )]
     RolledBack { file: File, offset: u64 },
 

@@ -71,7 +71,7 @@ impl Params {
             return Err("segment_bytes must be whole pages of 4096 bytes, and at most 4 GiB");
         }
         if self.header_slots <= STATE_SLOTS || u64::from(self.header_slots) * page >= self.segment_bytes {
-            return Err("header_slots must leave room for a batch in the header zone and in the body zone");
+            return Err("header_slots must leave space for a batch in the header zone and in the body zone");
         }
         if self.window_batches == 0 || self.segments < 2 || self.segments_max < self.segments {
             return Err("window_batches must be at least 1, segments at least 2, segments_max at least segments");

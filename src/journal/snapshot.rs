@@ -218,7 +218,7 @@ fn read_trailer(
     disk.read(file, trailer.seal_offset(), seal.bytes_mut())?;
     let seal = seal.bytes()[..trailer.seal_length as usize].to_vec();
     if checksum::hash128(&seal) != trailer.seal_hash {
-        return Err(damage_error("its seal does not match the recorded hash"));
+        return Err(damage_error("its trailer does not match the recorded hash"));
     }
     Ok((trailer, seal))
 }

@@ -49,7 +49,8 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
         (MoveCommand::Finish { detach: true }, Phase::Loading | Phase::Following) => detach(shared).await?,
         (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => {
             return Err(
-                "etcd still leads: switch first, or pass --detach to end the move with two separate clusters".into()
+                "etcd is still the primary: switch first, or pass --detach to end the move with two separate clusters"
+                    .into(),
             );
         }
         (MoveCommand::Compare { sample_interval }, _) if phase != Phase::None => {
@@ -106,7 +107,7 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     for id in repeated_field(&member_list, 2).map(|member| number_in(member, 1)) {
         if reachable.iter().all(|(_, status)| status.id != id) {
             shared.mailbox.add_note(format!(
-                "member {id:x} has not answered, or is not in `move-servers`: its clients cannot be counted"
+                "member {id:x} has not responded, or is not in `move-servers`: its clients cannot be counted"
             ));
         }
     }
@@ -152,7 +153,7 @@ async fn finish(shared: &Shared) -> Result<()> {
 /// Ends the move while etcd is the primary. Keeps the local copy if it is complete, and removes it otherwise.
 async fn detach(shared: &Shared) -> Result<()> {
     if shared.move_state().is_sealed {
-        return Err("etcd still has the seal of the last switch; try again when it answers".into());
+        return Err("etcd is still sealed from the last switch; try again when it responds".into());
     }
     if let Ok(member) = shared.best_member() {
         let fences = shared.move_state().fences;

@@ -54,10 +54,7 @@ impl Config {
         let servers: Result<Vec<_>, _> = servers.iter().map(|url| Endpoint::parse(url, has_tls)).collect();
         let servers = servers.map_err(|error| config_error("move-servers", error))?;
         if !has_tls && servers.iter().any(|server| server.is_tls) {
-            return Err(config_error(
-                "move-tls-ca",
-                "name the authority of etcd's certificates, because a URL uses https",
-            ));
+            return Err(config_error("move-tls-ca", "name the CA of etcd's certificates, because a URL uses https"));
         }
         Ok(Some(Config { servers }))
     }

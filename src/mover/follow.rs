@@ -144,13 +144,13 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
             let (old_position, start) = (position(), shared.now());
             shared.sleep(STALL_MAX).await;
             if position() == old_position && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start) {
-                return Err("the watch has brought no changes, although etcd is ahead".to_owned());
+                return Err("the watch has delivered no changes, although etcd is ahead".to_owned());
             }
         }
     };
     let member_lost = async {
         shared.wait_until(|| shared.usable_members().all(|other| other != member)).await;
-        Err(format!("{} does not answer, or has no leader", shared.config.servers[member].url()))
+        Err(format!("{} does not respond, or has no leader", shared.config.servers[member].url()))
     };
     or(stalled, member_lost).await
 }
@@ -202,7 +202,7 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
             return Ok(());
         }
     }
-    Err(format!("{} has not named its compaction revision", call.url))
+    Err(format!("{} has not reported its compaction revision", call.url))
 }
 
 /// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because the

@@ -241,7 +241,7 @@ impl Links {
         if self.shared_link(server).is_some_and(|link| now.since(link.last_received_at) >= SILENCE_MAX)
             && let Some(id) = self.servers[server].2
         {
-            self.close(id, "it does not answer");
+            self.close(id, "it does not respond");
         }
     }
 

@@ -100,7 +100,7 @@ impl Mailbox {
             return Err("this node is not the leader; try again");
         }
         if state.progress["done"] == false {
-            return Err("another step of the move is under way; see `quorate move status`");
+            return Err("another step of the move is in progress; see `quorate move status`");
         }
         (state.pending_command, state.progress) =
             (Some(command), json!({ "id": id, "steps": [], "notes": [], "done": false }));

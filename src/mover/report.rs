@@ -53,18 +53,20 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     let (state, view, mut blockers) = (shared.move_state(), shared.view(), Vec::new());
     let mut add = |is_transient, text: &str| blockers.push(Blocker { text: text.to_owned(), is_transient });
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
-        add(false, &format!("the way back is closed: {reason}. Use `quorate export etcd` to return"));
+        add(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
         return blockers;
     }
     match &state.verification {
-        None => add(true, "there is no proof yet that both systems hold the same"),
+        None => add(true, "the data of both systems has not been verified yet"),
         Some(verification) => match &verification.failure {
-            Some(reason) => add(false, &format!("the proof has failed: {reason}. Run `quorate move start --reload`")),
+            Some(reason) => {
+                add(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
+            }
             None if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
-                add(true, "the last proof is too old")
+                add(true, "the last verification is too old")
             }
             None if verification::is_missing(shared) => {
-                add(true, "there is no proof yet since the last reconnect to etcd")
+                add(true, "the data has not been verified since the last reconnect to etcd")
             }
             None => {}
         },
@@ -82,7 +84,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         return blockers;
     }
     if state.is_sealed {
-        add(true, "etcd still has the seal of the last switch");
+        add(true, "etcd is still sealed from the last switch");
     }
     let MoveCommand::Switch { ignore_clients, is_port_closed, .. } = command else { return blockers };
     if view.is_nearly_full {

@@ -24,7 +24,7 @@ const VIEW_INTERVAL_MIN: Nanos = ms(2);
 const LEASE_SYNC_INTERVAL: Nanos = ms(1000);
 
 pub async fn run(shared: &Shared) {
-    let fence = shared.run_periodically("keeping others out of etcd", ms(1000), async || {
+    let fence = shared.run_periodically("sealing etcd", ms(1000), async || {
         let (member, fences) = (shared.best_member()?, shared.move_state().fences);
         if !shared.move_state().is_sealed {
             // etcd has its own users, so relayed writes carry a valid token, and only the fence (a CORRUPT alarm) stops them.
@@ -58,7 +58,7 @@ pub async fn run(shared: &Shared) {
             .replicated_revision
             .filter(|replicated| *replicated > shared.move_state().replicated_revision);
         match (failure, replicated) {
-            (Some(reason), _) => close_rollback(shared, format!("the proof has failed: {reason}")).await,
+            (Some(reason), _) => close_rollback(shared, format!("verification has failed: {reason}")).await,
             (_, Some(revision)) => shared.commit(&MoveOp::Replicated { revision }).await.map(drop),
             _ => Ok(()),
         }
@@ -71,7 +71,7 @@ pub async fn run(shared: &Shared) {
 }
 
 async fn close_rollback(shared: &Shared, reason: String) -> Result<()> {
-    tracing::error!("move: the way back is closed: {reason}");
+    tracing::error!("move: rollback is no longer possible: {reason}");
     shared.commit(&MoveOp::CloseRollback { reason }).await.map(drop)
 }
 

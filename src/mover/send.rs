@@ -66,7 +66,7 @@ impl QueuedRequest {
                 "another client has written to etcd, or a lease has expired there, near revision {first}"
             ))),
             Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
-                Err(ReplicationError::Diverged(format!("etcd refuses revision {first}: {}", failure.text)))
+                Err(ReplicationError::Diverged(format!("etcd rejects revision {first}: {}", failure.text)))
             }
             Err(failure) => Err(failure.into()),
         })
@@ -137,7 +137,7 @@ impl<'a> Sender<'a> {
                 None => {
                     let timeout = CALL_TIMEOUT.plus(Nanos(entry.replay.request.len() as u64 * 2000));
                     if self.shared.is_past(entry.sent_at.plus(timeout)) {
-                        return Err(format!("{} does not answer in time", call.url).into());
+                        return Err(format!("{} does not respond in time", call.url).into());
                     }
                     entry.calls.push(call);
                 }

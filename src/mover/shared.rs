@@ -252,7 +252,7 @@ impl Shared {
                 continue;
             };
             if self.leader.borrow_mut().task_errors.insert(name, error.clone()).is_none() {
-                tracing::warn!("move: {name} has failed, and is tried again: {error}");
+                tracing::warn!("move: {name} has failed, and will be retried: {error}");
             }
             self.sleep(ms(100)).await;
         }
@@ -274,7 +274,7 @@ impl Shared {
     pub async fn read_view(&self) -> Result<Arc<ReadView>> {
         match self.call_edge(|id| ToEdge::ReadView { id }).await {
             ToMover::ReadView { view, .. } => Ok(view),
-            _ => Err("this node has not returned a picture of its keys".into()),
+            _ => Err("this node has not returned a read view of its keys".into()),
         }
     }
 

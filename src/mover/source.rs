@@ -51,7 +51,7 @@ pub struct SourceMember {
 
 impl Default for SourceMember {
     fn default() -> SourceMember {
-        SourceMember { status: Err("it has not been asked yet".into()), client_counts: None, is_counted: false }
+        SourceMember { status: Err("it has not been contacted yet".into()), client_counts: None, is_counted: false }
     }
 }
 
@@ -112,7 +112,9 @@ impl Shared {
 
     /// Returns a usable member, preferably etcd's leader.
     pub fn best_member(&self) -> Result<usize, &'static str> {
-        self.usable_members().min_by_key(|member| self.is_leader(*member) != Some(true)).ok_or("no etcd member answers")
+        self.usable_members()
+            .min_by_key(|member| self.is_leader(*member) != Some(true))
+            .ok_or("no etcd member responds")
     }
 
     pub fn start_call(
@@ -134,7 +136,7 @@ impl Shared {
     /// The next message of a stream, or `None` at its end.
     pub async fn next_message(&self, call: &Call, timeout: Nanos) -> Result<Option<Vec<u8>>, CallError> {
         let message = self.timeout(timeout, self.wait_for(|| call.next_message())).await;
-        message.unwrap_or_else(|| Err(CallError { url: call.url.clone(), text: "it does not answer in time".into() }))
+        message.unwrap_or_else(|| Err(CallError { url: call.url.clone(), text: "it does not respond in time".into() }))
     }
 
     /// Makes one attempt at a call. Returns all its responses.
@@ -163,7 +165,7 @@ impl Shared {
         };
         self.timeout(timeout, or(attempt, leader_changed)).await.unwrap_or_else(|| {
             self.links.borrow_mut().close_if_silent(self.now(), member);
-            failure("it does not answer in time")
+            failure("it does not respond in time")
         })
     }
 

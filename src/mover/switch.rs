@@ -18,7 +18,7 @@ const THROTTLE_PAUSE: Nanos = ms(500);
 const BACKLOG_SMALL: u64 = 20_000;
 
 const NOT_VERIFIED: &str =
-    "the proof has failed meanwhile, or a connection to etcd was lost; try again after the next proof";
+    "verification has failed meanwhile, or a connection to etcd was lost; try again after the next verification";
 
 /// Runs one step and reports its duration.
 async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
@@ -142,7 +142,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
             shared
                 .timeout(PREPARATION_MAX, leases::await_renewals(shared))
                 .await
-                .ok_or("etcd does not answer in time")?;
+                .ok_or("etcd does not respond in time")?;
         }
         Ok(())
     })
@@ -154,7 +154,9 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         let fence_number = shared.move_state().fences;
         let revision = match is_real {
             true => timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?,
-            false => timed_step(shared, "asking etcd in place of the fence", fence::dry_run(shared, member)).await?,
+            false => {
+                timed_step(shared, "reading from etcd in place of the fence", fence::dry_run(shared, member)).await?
+            }
         };
         timed_step(shared, &format!("catching up to revision {revision}"), async {
             shared.wait_until(|| shared.view().revision >= revision).await;
@@ -209,7 +211,7 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         timed_step(shared, &format!("handing over at revision {revision}"), async {
             let is_same = shared.source_revision(member).await? == revision;
             if !is_same || verification::verified_connection(shared, member).is_none() {
-                return Err("etcd's data is in doubt; try again after the next proof".into());
+                return Err("etcd's data is in doubt; try again after the next verification".into());
             }
             shared.commit(&MoveOp::HandBack { revision }).await.map(drop)
         })
@@ -217,6 +219,6 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
     })
     .await?;
     let result = timed_step(shared, "opening etcd to clients", fence::disable_auth(shared, member)).await;
-    result.map_err(|error| format!("{error}. etcd leads, and writes resume as soon as it answers"))?;
+    result.map_err(|error| format!("{error}. etcd is the primary, and writes resume as soon as it responds"))?;
     Ok(shared.now().since(start))
 }

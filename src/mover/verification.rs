@@ -73,7 +73,7 @@ pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result
 /// Runs a verification whenever none is valid or the last one is older than `INTERVAL_MS`.
 pub async fn run(shared: &Shared) {
     shared
-        .run_periodically("the proof", ms(50), async || {
+        .run_periodically("verification", ms(50), async || {
             let is_due = shared.move_state().verification.as_ref().is_none_or(|verification| {
                 verification.failure.is_none()
                     && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
@@ -138,7 +138,7 @@ async fn verify(shared: &Shared) -> Result<()> {
         )
     });
     if let Some(error) = &failure {
-        tracing::error!("move: the proof has failed: {error}");
+        tracing::error!("move: verification has failed: {error}");
     }
     // Record a mismatch even if the watch has restarted, because a divergent copy can make the watch fail repeatedly.
     if shared.leader.borrow().restart_count == restart_count || failure.is_some() && shared.move_state().is_following()

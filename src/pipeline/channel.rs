@@ -114,7 +114,7 @@ impl<T> Tx<T> {
         if let Some(byte_limit) = &self.byte_limit {
             byte_limit.bytes.fetch_add((byte_limit.size_fn)(&message), Ordering::Relaxed);
         }
-        assert!(self.queue.push(message).is_ok(), "a lane was overfilled: its sender did not check its room");
+        assert!(self.queue.push(message).is_ok(), "a channel overflowed: its sender did not check for free slots");
         // Read the length after the push. Otherwise the receiver could drain the channel and go to sleep in between, and the
         // wakeup would be lost. A receiver that has yet to take an earlier message will also find this one.
         if self.queue.len() == 1 {

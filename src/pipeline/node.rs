@@ -252,7 +252,7 @@ impl CoreStages {
         let (order, apply, peers) =
             (self.order.has_pending_messages(), self.apply.has_pending_messages(), self.peers.has_pending_messages());
         format!(
-            "{}; {}; parcels wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
+            "{}; {}; messages wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
             self.order.describe_progress(),
             self.apply.describe_progress(),
             if self.store.is_idle() { "idle".to_owned() } else { self.store.describe_progress() },

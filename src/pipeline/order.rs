@@ -414,7 +414,7 @@ impl Order {
                     self.channels.apply.0.send_or_queue(ApplyIn::SnapshotBytes { index, offset, block });
                 }
                 StoreOut::SnapshotBytes { request_id, index, offset, block } if block.is_empty() => {
-                    tracing::error!(%index, offset, peer = request_id, "this snapshot cannot be read for a peer");
+                    tracing::error!(%index, offset, peer = request_id, "this checkpoint cannot be read for a peer");
                     self.replica.on_unreadable_snapshot(now, index);
                 }
                 StoreOut::SnapshotBytes { request_id, index, offset, block } => {

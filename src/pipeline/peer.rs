@@ -514,8 +514,7 @@ impl Peers {
                 }
                 LinkState::Authenticating { conn, deadline } if deadline <= now => {
                     if let Some(suppressed) = self.log_throttle.record(now, "no proof", link.ip()) {
-                        tracing::warn!(peer = %id, address = %link.address, suppressed, "the peer did not prove the cluster's \
-                            secret in time: it is still starting, or has another --peer-secret");
+                        tracing::warn!(peer = %id, address = %link.address, suppressed, "the peer did not authenticate in time: it is still starting, or has another --peer-secret");
                     }
                     net.close(conn);
                     lost_links.push(*id);

@@ -134,7 +134,7 @@ fn read_info_once(
         });
     }
     let damaged = |reason| SnapshotFileError::Damaged { file, reason };
-    let base = base.ok_or(damaged("its seal does not record where the log continues"))?;
+    let base = base.ok_or(damaged("its trailer does not record where the log continues"))?;
     if Root::peek_len(first_page.bytes()).is_none() {
         return Ok((base, trailer.length, None));
     }

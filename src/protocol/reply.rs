@@ -14,13 +14,13 @@ pub const HEADER_BYTES: usize = 16;
 pub enum Status {
     #[error("done")]
     Ok = 0,
-    #[error("the request does not parse")]
+    #[error("the request is malformed")]
     Malformed = 1,
-    #[error("the session has expired or never was; open another")]
+    #[error("the session has expired or does not exist; open a new one")]
     SessionExpired = 2,
-    #[error("the session has moved past this request: it was answered long ago")]
+    #[error("the request is stale: the session has already completed later requests")]
     Stale = 3,
-    #[error("the request was executed; its result was too large to be kept for a repetition")]
+    #[error("the request was executed, but its result was too large to keep for a retry")]
     ResultLost = 4,
     #[error("too many sessions in the cluster, or from this address; close some")]
     TooManySessions = 5,
@@ -28,56 +28,56 @@ pub enum Status {
     KeyLength = 16,
     #[error("the key was not found")]
     KeyNotFound = 17,
-    #[error("a value is given where the old one is to be kept")]
+    #[error("a value is provided, although the request keeps the old value")]
     ValueProvided = 18,
-    #[error("a lease is given where the old one is to be kept")]
+    #[error("a lease is provided, although the request keeps the old lease")]
     LeaseProvided = 19,
-    #[error("a transaction has at most 128 operations on a level, and 2,048 on all")]
+    #[error("a transaction has at most 128 operations per level, and 2,048 in total")]
     TooManyOps = 20,
     #[error("a transaction changes the same key twice")]
     DuplicateKey = 21,
     #[error("the revision has been compacted")]
     Compacted = 22,
-    #[error("the revision lies in the future")]
+    #[error("the revision is a future revision")]
     FutureRevision = 23,
     #[error("the keys or their history are over their quota: compact, then disarm the alarm if there is one")]
     NoSpace = 24,
     #[error("the lease was not found")]
     LeaseNotFound = 25,
-    #[error("the lease exists already")]
+    #[error("the lease already exists")]
     LeaseExists = 26,
     #[error("the lease's time to live is too large")]
     LeaseTtlTooLarge = 27,
-    #[error("a range within a transaction spans too many records; read it outside")]
+    #[error("a range within a transaction spans too many records; read it outside the transaction")]
     RangeTooLarge = 28,
     #[error(
         "no majority of the nodes has disk space for more data: delete some, or give the nodes more (--disk); reads and \
-         deletions go on"
+         deletions still work"
     )]
     DiskFull = 29,
-    #[error("authentication is on, and no user is named")]
+    #[error("authentication is enabled, and the request has no user")]
     UserEmpty = 30,
-    #[error("the token is not good any more; authenticate again")]
+    #[error("the token is invalid or has expired; authenticate again")]
     BadToken = 31,
-    #[error("this user may not do that")]
+    #[error("permission denied")]
     Denied = 32,
-    #[error("authentication is off")]
+    #[error("authentication is not enabled")]
     AuthNotEnabled = 33,
-    #[error("the user is unknown or the password wrong")]
+    #[error("authentication failed: unknown user or wrong password")]
     AuthFailed = 34,
-    #[error("authentication would be of no use after that")]
+    #[error("the change would remove the root user or its root role")]
     BadAuth = 35,
-    #[error("there is no user root")]
+    #[error("the root user does not exist")]
     NoRootUser = 36,
-    #[error("the user root lacks the role root")]
+    #[error("the root user does not have the root role")]
     NoRootRole = 37,
-    #[error("the user exists already")]
+    #[error("the user already exists")]
     UserExists = 38,
     #[error("the user was not found")]
     UserNotFound = 39,
     #[error("a role must have a name")]
     RoleEmpty = 40,
-    #[error("the role exists already")]
+    #[error("the role already exists")]
     RoleExists = 41,
     #[error("the role was not found")]
     RoleNotFound = 42,
@@ -87,15 +87,17 @@ pub enum Status {
     NoPermission = 44,
     #[error("the role does not have the permission")]
     PermissionNotGranted = 45,
-    #[error("an alarm says that the data is corrupt: nothing changes until it is disarmed")]
+    #[error("the CORRUPT alarm is active: writes are rejected until it is disarmed")]
     Corrupt = 46,
-    #[error("a downgrade is under way")]
+    #[error("a downgrade is in progress")]
     Downgrading = 47,
     #[error("this cluster follows etcd and cannot serve the request now; see `quorate move status`")]
     Moved = 48,
     #[error("this cluster is loading its keys from etcd; see `quorate move status`")]
     Loading = 49,
-    #[error("users and roles cannot be changed here during a move; change them where etcd leads, or finish the move")]
+    #[error(
+        "users and roles cannot be changed here during a move; change them while etcd is the primary, or finish the move"
+    )]
     UsersFrozen = 50,
     #[error("the request, or a name in it, is too large; nothing has changed")]
     TooLarge = 51,

@@ -87,27 +87,27 @@ pub const ERROR_CODE_BASE: u16 = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[repr(u16)]
 pub enum ErrorCode {
-    #[error("the frame is no such request as its kind says")]
+    #[error("the frame's body does not match its request kind")]
     Malformed = ERROR_CODE_BASE,
-    #[error("this server knows no such kind of request; a newer one may")]
+    #[error("this server does not support this kind of request")]
     UnknownKind = ERROR_CODE_BASE + 1,
-    #[error("it may or may not have been carried out; send it again in its session, or look")]
+    #[error("the outcome is unknown; retry the request in its session, or read the data")]
     UnknownOutcome = ERROR_CODE_BASE + 2,
-    #[error("no quorum confirmed the read in time; ask again")]
+    #[error("no quorum confirmed the read in time; try again")]
     Unconfirmed = ERROR_CODE_BASE + 3,
     #[error("too many watches on this connection or server; cancel some")]
     TooManyWatches = ERROR_CODE_BASE + 4,
     /// Only servers up to 0.2.0 send this.
-    #[error("the watch's events were not read fast enough; open it again from the revision given")]
+    #[error("the watch's events were not read fast enough; open it again from the returned revision")]
     WatchTooSlow = ERROR_CODE_BASE + 5,
-    #[error("the request's number is taken by a watch, or out of range")]
+    #[error("the request id is in use by a watch, or out of range")]
     BadRequestId = ERROR_CODE_BASE + 6,
     #[error("this connection has no such session")]
     NoSession = ERROR_CODE_BASE + 7,
-    #[error("this server's state is older than what the client has seen; ask with a quorum check, or another server")]
+    #[error("this server's state is older than what the client has seen; use a linearizable read, or another server")]
     ServerBehind = ERROR_CODE_BASE + 8,
     #[error(
-        "this address has as many connections as it may; close some, or raise --native-max-conns-per-address of the server"
+        "too many connections from this address; close some, or raise --native-max-conns-per-address of the server"
     )]
     TooManyConnections = ERROR_CODE_BASE + 9,
 }
@@ -151,9 +151,9 @@ pub struct Welcome {
 /// An invalid header. The connection must close, because the start of the next frame is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("frame version {0}, this build speaks {VERSION}")]
+    #[error("frame version {0}, this build supports {VERSION}")]
     Version(u8),
-    #[error("frame body of {length} bytes, at most {max} are taken; split the batch")]
+    #[error("frame body of {length} bytes, the limit is {max}; split the batch")]
     TooLong { length: u32, max: u32 },
 }
 

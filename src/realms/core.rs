@@ -545,7 +545,7 @@ impl Realm for Core {
                     self.level = level.map_err(|_| inconsistent("the feature level"))?;
                 }
                 tag::ANNOUNCEMENTS | tag::CONFIG | tag::BOOTS | tag::NEXT_SESSION_ID => {}
-                _ => return Err(inconsistent("a record of an unknown sort")),
+                _ => return Err(inconsistent("a record of an unknown kind")),
             }
         }
         Ok(())

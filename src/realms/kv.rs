@@ -378,7 +378,7 @@ impl Realm for Kv {
 
     /// Stores the counters in the `META` table under the key `m`. The order of `words` is part of the snapshot format.
     fn flush(&mut self) {
-        assert!(self.execution.is_none(), "a command is under way: its batch is not over");
+        assert!(self.execution.is_none(), "a command is in progress: its batch is not finished");
         let store = &mut self.store;
         let words = [
             store.revision,

@@ -441,7 +441,11 @@ impl Replica {
     }
 
     pub(super) fn truncate(&mut self, after: Index) {
-        assert!(after >= self.commit, "a cut must not remove committed batches (commit {}, cut {after})", self.commit);
+        assert!(
+            after >= self.commit,
+            "a truncation must not remove committed batches (commit {}, after {after})",
+            self.commit
+        );
         self.stats.truncations += 1;
         self.log.truncate(after);
         self.disk.begin_truncate(after);

@@ -107,15 +107,15 @@ impl Replica {
         let details: Vec<String> = reports
             .iter()
             .map(|(id, report)| match report {
-                None => format!("node {id} does not answer"),
+                None => format!("node {id} does not respond"),
                 Some(LogReport { first_unknown: Some(lost_index), stateless: true, .. }) => {
-                    format!("node {id} has lost batch {lost_index} and the snapshot under its log")
+                    format!("node {id} has lost batch {lost_index} and the checkpoint at the start of its log")
                 }
                 Some(LogReport { first_unknown: Some(lost_index), .. }) => {
                     format!("node {id} has lost batch {lost_index}")
                 }
                 Some(LogReport { stateless: true, .. }) => {
-                    format!("node {id} has lost the snapshot under its log")
+                    format!("node {id} has lost the checkpoint at the start of its log")
                 }
                 Some(LogReport { last_entry, .. }) => {
                     let (last, epoch) = (last_entry.index, last_entry.epoch);
@@ -124,8 +124,8 @@ impl Replica {
             })
             .collect();
         let reason = format!(
-            "no voter can lead: {}. Bring back a member or a disk that has the lost data (a voter with an intact log leads \
-             at once), or restore a backup",
+            "no voter can be elected: {}. Bring back a member or a disk that has the lost data (a voter with an intact log is \
+             elected at once), or restore a backup",
             details.join("; ")
         );
         self.report_deadlock(now, reason);
@@ -161,8 +161,8 @@ impl Replica {
             && self.peer(transferee).is_some_and(|peer| peer.match_index == last)
         {
             self.effects.push(Effect::Log(format!(
-                "the snapshot under this log is damaged; transferring leadership to node {transferee}, which has both the state \
-                 and the log"
+                "the checkpoint at the start of this log is damaged; transferring leadership to node {transferee}, which has \
+                 both the state and the log"
             )));
             let _ = self.transfer_leadership(now, transferee);
         }

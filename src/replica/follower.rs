@@ -39,8 +39,8 @@ impl Replica {
         let other = other.map_or("another node".to_owned(), |id| format!("node {id}"));
         self.effects.push(Effect::Halt(format!(
             "{other} and node {from} both lead epoch {}: a data directory was restored from an old copy, and voted again. \
-             Stop the members, find the one whose disk was restored (`quorate log inspect` shows the promises), and \
-             replace it by a new directory; nothing was cut here",
+             Stop the members, find the one whose disk was restored (`quorate log inspect` shows the votes), and replace it by \
+             a new directory; this log was not truncated",
             self.promised()
         )));
     }

@@ -119,9 +119,9 @@ impl Replica {
         state.rejected = boot < state.boot || promised < state.promised || last_index < state.acked_commit;
         if state.rejected {
             return Err(format!(
-                "node {node} presents boot {boot}, promise {promised} and a log that ends at {last_index}; earlier it had boot \
-                 {}, promise {} and the committed batch {}. Its data directory was restored from an old copy: format a new \
-                 one and replace the member",
+                "node {node} reports boot count {boot}, epoch {promised} and a log that ends at {last_index}; earlier it had \
+                 boot count {}, epoch {} and the committed batch {}. Its data directory was restored from an old copy: format a \
+                 new one and replace the member",
                 state.boot, state.promised, state.acked_commit
             ));
         }

@@ -12,13 +12,13 @@ impl Replica {
         let check = |condition: bool, message: &str| if condition { Ok(()) } else { Err(message.to_owned()) };
 
         // The commit index lies within the log, the durable prefix has no gap, and the hard state is not ahead of the disk.
-        check(self.commit <= last, "the commit point lies beyond the log")?;
+        check(self.commit <= last, "the commit index lies beyond the log")?;
         check(self.commit >= base, "the log's base is not committed")?;
         check(self.durable() <= last, "the durable index lies beyond the log")?;
         let gap = log.first_missing();
         check(gap.is_none_or(|gap| gap > self.durable()), "a lost slot counts as durable")?;
         let hard_state = self.hard_state();
-        check(hard_state.commit <= self.durable().max(base), "the superblock's commit point is ahead of this disk")?;
+        check(hard_state.commit <= self.durable().max(base), "the superblock's commit index is ahead of this disk")?;
         check(self.follower.verified_index() <= last, "the verified index lies beyond the log")?;
 
         // The promised epoch is never behind the log, and messages are deferred only until it is durable.

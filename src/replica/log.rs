@@ -173,7 +173,7 @@ impl Log {
 
     /// Drops all batches above `after`.
     pub fn truncate(&mut self, after: Index) {
-        assert!(after >= self.base.index, "a cut must not go below the base");
+        assert!(after >= self.base.index, "a truncation must not go below the base");
         while self.last_index() > after {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
@@ -182,7 +182,7 @@ impl Log {
         self.torn.split_off(&after.next());
         self.repairing.split_off(&after.next());
         self.configs.retain(|&(config_index, _)| config_index <= after);
-        assert!(!self.configs.is_empty(), "the base's configuration is never cut");
+        assert!(!self.configs.is_empty(), "the base's configuration is never truncated");
         self.evicted_index = self.evicted_index.min(after);
     }
 

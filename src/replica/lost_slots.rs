@@ -79,7 +79,7 @@ impl Replica {
         } else if no_copy_exists && self.is_loss_persistent(now, lost_index) {
             self.effects.push(Effect::Halt(format!(
                 "batch {lost_index} is damaged on this node, and no other voter has an intact copy; it may have been committed, \
-                 so nothing is cut. Bring back a disk that has it, or restore a backup"
+                 so the log is not truncated. Bring back a disk that has it, or restore a backup"
             )));
         }
     }
@@ -129,7 +129,7 @@ impl Replica {
         // offers it when it is needed.
         if active_configs.flat_map(|(_, config)| config.members()).all(lacks_state) {
             self.effects.push(Effect::Halt(format!(
-                "the snapshot at {base}, the base of this log, is damaged on this node, and no other member has an intact \
+                "the checkpoint at {base}, where this log starts, is damaged on this node, and no other member has an intact \
                  copy; without it the state cannot be rebuilt. Bring back a disk that has it, or restore a backup"
             )));
         }

@@ -223,7 +223,7 @@ impl Replica {
             && let Some(transferee) = transferee.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
         {
             self.effects.push(Effect::Log(format!(
-                "the snapshot at {index} cannot be read for a peer; transferring leadership to node {transferee}, which has one"
+                "the checkpoint at {index} cannot be read for a peer; transferring leadership to node {transferee}, which has one"
             )));
             let _ = self.transfer_leadership(now, transferee);
         }

@@ -251,7 +251,7 @@ fn a_cluster_without_an_electable_node_reports_it() {
     let report = world.machines.iter().find_map(|machine| machine.replica()?.election_deadlock()).expect("counted");
     let fragments = [
         format!("node {log_holder} has lost batch {lost_index}"),
-        format!("node {snapshot_holder} has lost the snapshot"),
+        format!("node {snapshot_holder} has lost the checkpoint"),
         format!("the log of node {laggard} ends"),
     ];
     assert!(fragments.iter().all(|expected| report.contains(expected)), "{report}");

@@ -89,7 +89,7 @@ pub fn describe_error(error: &Error) -> String {
         Error::InvalidCertificate(Certificate::Expired | Certificate::ExpiredContext { .. }) => {
             "the certificate has expired".into()
         }
-        Error::InvalidCertificate(Certificate::UnknownIssuer) => "another authority has issued it".into(),
+        Error::InvalidCertificate(Certificate::UnknownIssuer) => "the certificate was issued by an unknown CA".into(),
         Error::InvalidCertificate(Certificate::Revoked) => "the certificate has been revoked".into(),
         Error::General(error) => error.clone(),
         Error::NoCertificatesPresented => "no certificate was presented".into(),

@@ -80,7 +80,7 @@ impl Credentials {
             tls_error(
                 &self.options.cert,
                 format!(
-                    "verification against the authority in {ca} failed: {error}; have that authority issue \
+                    "verification against the CA in {ca} failed: {error}; have that CA issue \
                 a new certificate"
                 ),
             )

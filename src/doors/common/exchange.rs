@@ -182,6 +182,6 @@ impl MoverChannels {
 
 impl std::fmt::Debug for MoverChannels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "an exchange with {} lanes", self.edges.len())
+        write!(f, "an exchange with {} edges", self.edges.len())
     }
 }

@@ -54,7 +54,7 @@ impl Host {
         if let Some(body) = &self.new_node_body {
             let node = Node { name: &self.name, address: &self.address, body, ..Node::default() };
             let output =
-                "This host has not answered a server yet, which may not be able to reach it: it counts as alive";
+                "This host has not responded to a server yet, which may not be able to reach it: it counts as alive";
             ops.push(&Op::RegisterHost(node, serf_health_check(output, r#""Kind":"host""#)));
         }
     }

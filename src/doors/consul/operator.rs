@@ -215,7 +215,7 @@ pub fn respond_member_change(request: &Request, verdict: Verdict, reply: &mut Re
         Verdict::MemberNotFound => "there is no such server",
         Verdict::CannotLead => "the server cannot lead: it has no vote, or its log is behind",
         Verdict::NotStarted => "too few reachable servers would remain",
-        _ => "this membership change is not possible now; see `quorate members`",
+        _ => "this membership change is not possible now; see `quorate member list`",
     };
     Err(ApiError::new(500, error))
 }

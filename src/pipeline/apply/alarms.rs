@@ -17,19 +17,19 @@ impl Apply {
             let (bytes, quota) = kv.quota_usage();
             match *kind {
                 alarm::NO_SPACE => tracing::warn!(
-                    "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota is {quota}, and requests \
-                     that add data are refused. Delete keys or compact their history (`etcdctl compact REVISION`), or \
-                     start a node with a larger quota; then `etcdctl alarm disarm`"
+                    "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota is {quota}, and requests that \
+                     add data are rejected. Delete keys or compact their history (`etcdctl compact REVISION`), or start a node \
+                     with a larger quota; then `etcdctl alarm disarm`"
                 ),
                 _ => tracing::error!(
-                    "alarm CORRUPT of member {member:x}: changes of keys are refused. Compare the members (`etcdctl \
+                    "alarm CORRUPT of member {member:x}: writes to keys are rejected. Compare the members (`etcdctl \
                      endpoint hashkv --cluster`), replace the one that differs, then `etcdctl alarm disarm`"
                 ),
             }
         }
         for Alarm { kind, member } in self.alarms.iter().filter(|alarm| !current.contains(alarm)) {
             let name = if *kind == alarm::NO_SPACE { "NOSPACE" } else { "CORRUPT" };
-            tracing::info!("alarm {name} of member {member:x} is lifted");
+            tracing::info!("alarm {name} of member {member:x} is cleared");
         }
         self.alarms = current;
     }

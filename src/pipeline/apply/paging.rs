@@ -194,7 +194,7 @@ impl Apply {
         if let Some(leaf) =
             repairer.on_response((&self.checkpointer.checkpoint_index, pager), &mut self.machine, position, bytes)
         {
-            tracing::info!(%from, "a damaged leaf is repaired with the records of a peer");
+            tracing::info!(%from, "a damaged page was repaired with the records of a peer");
             self.checkpoint_config.volume.checkpoints.repaired_leaves.add(1);
             let mut damage = self.checkpoint_config.volume.damage();
             while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
@@ -297,7 +297,7 @@ impl Apply {
             .corrupt_before(cutoff)
             .any(|position| pager.has_waiter_for(position) || parked.contains_key(&position))
         {
-            let reason = "a leaf that a client needs is damaged, and no peer has supplied it";
+            let reason = "a page that a client needs is damaged, and no peer has supplied it";
             self.checkpoint_config.reader.iter().for_each(|reader| reader.restart(reason));
             self.halt(format!("{reason}; start the node again"));
         }
@@ -335,7 +335,7 @@ impl Apply {
             && !std::mem::replace(&mut self.paging.has_warned, true)
         {
             tracing::warn!(
-                "this node needs more than its memory budget, even with all unchanged leaves on disk; compact the history, or \
+                "this node needs more than its memory budget, even with all unchanged pages evicted; compact the history, or \
                  raise --memory"
             );
         }

@@ -107,7 +107,7 @@ impl Apply {
     }
 
     fn on_receive_error(&mut self, error: &CorruptionError) {
-        tracing::error!("a peer's checkpoint cannot be received: {error}; asking for the whole state");
+        tracing::error!("a peer's checkpoint cannot be received: {error}; requesting the whole state");
         self.checkpoint_config
             .volume
             .checkpoints

@@ -126,7 +126,7 @@ impl LeafRepairer {
                     let key = suspect.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
                     tracing::error!(
                         key,
-                        "the leaf that begins with this key is damaged; asking the peers for it. Check the disk"
+                        "the page that begins with this key is damaged; requesting it from the peers. Check the disk"
                     );
                 }
                 request_count += 1;

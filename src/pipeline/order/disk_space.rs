@@ -67,7 +67,7 @@ impl SpaceMonitor {
 
     pub fn set_log_full(&mut self, now: Nanos, is_log_full: bool) {
         if is_log_full {
-            tracing::warn!("the log is full; writes wait until a snapshot is finished");
+            tracing::warn!("the log is full; writes wait until a checkpoint is finished");
         } else {
             tracing::warn!("the log has free space again");
         }
@@ -111,8 +111,8 @@ impl SpaceMonitor {
             let (state_size, capacity) = (self.state_size >> 20, capacity >> 20);
             if rejects_writes {
                 tracing::warn!(
-                    "no majority of the nodes has disk space for more data (the state takes {state_size} MiB, they have room for \
-                     {capacity}): requests that add data are refused; delete data, or give the nodes more space (--disk)"
+                    "no majority of the nodes has disk space for more data (the state takes {state_size} MiB, they have space \
+                     for {capacity}): requests that add data are rejected; delete data, or give the nodes more space (--disk)"
                 );
             } else {
                 tracing::info!("there is disk space again: writes are accepted");

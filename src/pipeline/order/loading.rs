@@ -20,7 +20,7 @@ impl Order {
     pub(super) fn on_load_failed(&mut self, now: Nanos, base: Base, error: &str) {
         self.snapshots.remove(base.index);
         if self.replica.is_loading_state() && self.load_next_snapshot() {
-            return tracing::error!("{error}; loading an older snapshot");
+            return tracing::error!("{error}; loading an older checkpoint");
         }
         tracing::error!("{error}; the state will be rebuilt from the log or fetched from a peer");
         if self.replica.is_loading_state() && self.replica.log().base().index.0 == 0 {

@@ -220,7 +220,7 @@ pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) ->
 
 fn skip_command(rest: &mut &[u8]) {
     let command = Command::decode(rest);
-    assert!(command.is_some(), "a parcel has fewer commands than its count");
+    assert!(command.is_some(), "a message has fewer commands than its count");
 }
 
 #[cfg(test)]

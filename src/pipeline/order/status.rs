@@ -54,7 +54,7 @@ impl Order {
                 AdminRequest::Traces(query) => AdminResponse::Traces(self.timings.traces(&query)),
                 AdminRequest::TransferLeadership(to) => match to.or_else(|| self.replica.best_transferee()) {
                     Some(transferee) => self.replica.transfer_leadership(now, transferee).into(),
-                    None => AdminResponse::Rejected("no follower is ready to lead".into()),
+                    None => AdminResponse::Rejected("no follower is ready to become the leader".into()),
                 },
                 AdminRequest::ChangeMembers(steps) => match self.replica.begin_plan(now, wall_ms, steps) {
                     Ok(plan_index) => {
@@ -106,7 +106,7 @@ impl Order {
             tracing::warn!(
                 node = %self.replica.node_id(),
                 suppressed,
-                "this disk lags: batch {index} has waited for {} ms, {} KiB wait in all. Check the device under the data \
+                "this disk is slow: batch {index} has waited for {} ms, {} KiB wait in all. Check the device under the data \
                  directory",
                 lag.as_millis(),
                 self.replica.unwritten_bytes() >> 10
@@ -118,7 +118,7 @@ impl Order {
     pub fn describe_progress(&self) -> String {
         let (in_flight, unsent) = self.reads.counts();
         format!(
-            "order: {:?}, {} parcels queued, {} tickets, {} reads without one, log full {}",
+            "order: {:?}, {} messages queued, {} read index requests, {} reads without one, log full {}",
             self.apply_feed,
             self.queue.len(),
             in_flight,

@@ -42,7 +42,7 @@ impl DiskOps {
 
     /// Describes the work in progress.
     pub fn describe(&self) -> String {
-        format!("under way {:?}", self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>())
+        format!("in flight {:?}", self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>())
     }
 
     /// Removes a completed operation. Returns `None` for a stale token.

@@ -80,8 +80,8 @@ impl SuperblockWriter {
     }
 
     pub fn truncate(&mut self, epoch: Epoch, after: Index, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        assert!(after >= log.superblock().hard_state.commit, "cutting above {after} would cut committed batches");
-        assert!(after <= log.last_index(), "cutting above {after}, the log ends at {}", log.last_index());
+        assert!(after >= log.superblock().hard_state.commit, "truncating after {after} would remove committed batches");
+        assert!(after <= log.last_index(), "truncating after {after}, the log ends at {}", log.last_index());
         self.pending.truncation = Some((epoch, after));
         self.start(log, ops, disk);
     }

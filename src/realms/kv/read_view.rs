@@ -20,7 +20,7 @@ pub struct ReadView {
 
 impl fmt::Debug for ReadView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a picture of revision {}", self.store.revision)
+        write!(f, "a read view at revision {}", self.store.revision)
     }
 }
 

@@ -22,7 +22,7 @@ pub struct ReadView {
 
 impl fmt::Debug for ReadView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a picture of zxid {}", self.tree.zxid)
+        write!(f, "a read view at zxid {}", self.tree.zxid)
     }
 }
 

@@ -71,7 +71,7 @@ impl V2 {
             }
             if out.len() - start > RESPONSE_BYTES_MAX {
                 out.truncate(start);
-                let reason = "an answer has at most 16 MiB; ask for parts of this directory";
+                let reason = "a response has at most 16 MiB; request parts of this directory";
                 write_error(out, &(ops::code::INTERNAL, reason.into()), self.index);
                 return Progress::Done;
             }

@@ -68,7 +68,7 @@ impl DiskState {
     }
 
     pub fn end_truncate(&mut self, after: Index) {
-        assert_eq!(self.truncating, Some(after), "the store completed a cut that is not in progress");
+        assert_eq!(self.truncating, Some(after), "the store completed a truncation that is not in progress");
         self.truncating = None;
     }
 

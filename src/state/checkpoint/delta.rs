@@ -27,7 +27,7 @@ use super::CorruptionError;
 use super::manifest::HistoryBlock;
 use crate::varint;
 
-const MALFORMED: CorruptionError = CorruptionError::Malformed("the difference is malformed");
+const MALFORMED: CorruptionError = CorruptionError::Malformed("the delta is malformed");
 
 enum Item<'a> {
     Header(&'a [u8]),

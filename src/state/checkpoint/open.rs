@@ -18,7 +18,7 @@ use crate::{History, Table};
 /// The maximum number of index entries that one step merges.
 const MERGES_PER_STEP: usize = 4000;
 
-const UNLISTED_EXTENT: CorruptionError = CorruptionError::Malformed("it refers to a strip that it does not list");
+const UNLISTED_EXTENT: CorruptionError = CorruptionError::Malformed("it refers to an extent that it does not list");
 
 /// How the opener treats the leaves of tables that have summaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,7 +184,7 @@ impl CheckpointOpener {
     pub fn finish(mut self) -> Result<OpenedCheckpoint, CorruptionError> {
         let usage = self.builders.usage;
         if usage.extents.iter().any(|(_, used)| *used == 0) {
-            return Err(CorruptionError::Malformed("it lists a strip that it does not use"));
+            return Err(CorruptionError::Malformed("it lists an extent that it does not use"));
         }
         let (mut parts, mut saved_generations) = (Vec::new(), BTreeMap::new());
         for (part, table) in self.manifest.parts.iter().zip(self.tables) {

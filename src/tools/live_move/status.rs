@@ -23,15 +23,15 @@ pub fn summary(report: &Value) -> String {
         Some(ms) => format!("{ms} ms behind"),
     };
     match phase {
-        "none" => "no move is under way".to_owned(),
+        "none" => "no move is in progress".to_owned(),
         "loading" => format!(
             "loading: {}, {} of {}",
             as_text(&load["step"]),
             megabytes(&load["bytes"]),
             megabytes(&load["total"])
         ),
-        _ if report["rollback"]["possible"] == false => format!("{phase}, the way back is closed"),
-        _ if verification.is_null() => format!("{phase}, {lag}, no proof yet"),
+        _ if report["rollback"]["possible"] == false => format!("{phase}, rollback is no longer possible"),
+        _ if verification.is_null() => format!("{phase}, {lag}, not verified yet"),
         _ if verification["equal"] == false => {
             format!("{phase}, {lag}, DIFFERENT at revision {}", verification["revision"])
         }
@@ -52,18 +52,18 @@ pub fn format_status(report: &Value) -> String {
         lines.extend(as_array(&report["members"]).iter().map(format_member));
     }
     match report["rollback"]["possible"].as_bool() {
-        Some(true) => lines.push("way back  open: `quorate move back`".into()),
-        Some(false) => lines.push(format!("way back  closed: {}", as_text(&report["rollback"]["reason"]))),
+        Some(true) => lines.push("rollback  possible: `quorate move back`".into()),
+        Some(false) => lines.push(format!("rollback  not possible: {}", as_text(&report["rollback"]["reason"]))),
         None => {}
     }
     if report["compare"]["one_in"] != 0 || report["compare"]["reads"] != 0 {
         lines.push(format!("compare   {}", format_comparison(&report["compare"])));
     }
-    lines.extend(as_text(&report["errors"]).lines().map(|line| format!("trouble   {line}")));
+    lines.extend(as_text(&report["errors"]).lines().map(|line| format!("error     {line}")));
     if let Some(step) = report["next"]["step"].as_str() {
         lines.push(format!("next      `quorate move {step}`"));
         lines.extend(
-            as_array(&report["next"]["blockers"]).iter().map(|blocker| format!("not yet   {}", as_text(blocker))),
+            as_array(&report["next"]["blockers"]).iter().map(|blocker| format!("blocker   {}", as_text(blocker))),
         );
     }
     lines.into_iter().map(|line| line + "\n").collect()

@@ -71,7 +71,7 @@ def main(program, shots=None):
         browser.driver.get(home + "#/operate")
         browser.sees("Changes need the admin token")
         browser.driver.get(f"{home}#token={TOKEN}")
-        browser.sees("and all is well", "3 of 3 members", "No client requests", "leaves not in memory")
+        browser.sees("and all is well", "3 of 3 members", "No client requests", "pages not in memory")
         browser.look("empty-overview")
         browser.driver.get(home + "#/data")
         browser.sees("zookeeper", "czxid", "world:anyone")

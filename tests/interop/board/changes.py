@@ -117,13 +117,13 @@ def operate(browser, home, admin):
     driver.get(home + "#/operate")
     browser.sees(f"Node {leader} leads.", "Each write needs 2 of 3 voters: 1 may fail.")
     browser.look("busy-operate")
-    browser.press(f"Make it lead: node {heir}")
+    browser.press(f"Transfer leadership: node {heir}")
     browser.sees("transfers leadership", "The quorum does not change.")
     browser.look("dialog-transfer")
     browser.press("Cancel", "dialog")
     assert not driver.find_elements(By.TAG_NAME, "dialog") and cluster()["leader"] == leader
-    browser.press(f"Make it lead: node {heir}")
-    browser.press(f"Let node {heir} lead", "dialog")
+    browser.press(f"Transfer leadership: node {heir}")
+    browser.press(f"Transfer to node {heir}", "dialog")
     browser.sees("is taking over")
     browser.press("Close", "dialog")
     browser.sees(f"Node {heir} leads.")
@@ -136,9 +136,9 @@ def operate(browser, home, admin):
     browser.press("Add node 4", "dialog")
     browser.sees("Node 4 is a member.")
     browser.press("Close", "dialog")
-    browser.press("Give it a vote: node 4")
+    browser.press("Promote: node 4")
     browser.sees("From then on each write needs 3 of 4 voters: if one of them fails, nothing can be written.")
-    browser.press("Give it a vote", "dialog")
+    browser.press("Promote", "dialog")
     browser.sees("Not done:")
     browser.complaints()  # Discard Chromium's log entry for the refusal.
     browser.press("Cancel", "dialog")
@@ -177,7 +177,7 @@ def reader(browser, cluster, id):
     for method, path in [("POST", "/transfer?to=1"), ("POST", "/snapshot"), ("DELETE", "/member/1"), ("DELETE", "/session/1")]:
         assert ask(admin, method, path, **own)[0] == 403, path
     browser.driver.get(f"http://{admin}/#/clients")
-    browser.sees("has the right to read all data")
+    browser.sees("has permission to read all data")
     browser.complaints()  # Discard the log entries for the refused requests.
     file.write_text(config)
     cluster.kill(id)

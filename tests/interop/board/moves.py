@@ -86,7 +86,7 @@ def trip(browser, program):
         browser.press("Check")
         browser.sees("The last step", "hash", "Done.")
         step(browser, "Start…", "Start the move", "The load has begun.")
-        browser.sees("etcd leads, and quorate follows.", "In step.", "proven equal", "Switch needs your confirmation")
+        browser.sees("etcd leads, and quorate follows.", "In sync.", "verified as equal", "Switch needs your confirmation")
         browser.look("following-move")
         troubled(browser)
         step(browser, "Load again…", "Load again", "The load has begun.")
@@ -121,7 +121,7 @@ def trip(browser, program):
 
 
 def troubled(browser):
-    """A failed proof disables the switch, and no text from etcd or its keys is executed."""
+    """A failed verification disables the switch, and no text from etcd or its keys is executed."""
     record = {"key": EVIL, "value": EVIL * 3, "create_revision": 2, "mod_revision": 7, "version": 3, "lease": "0"}
     answer = {"revision": 7, "count": 1, "more": False, "record": record}
     difference = {"key": EVIL, "end": "", "wall_ms": time.time() * 1000, "etcd": answer, "quorate": answer | {"record": None}}
@@ -134,7 +134,7 @@ def troubled(browser):
         "compare": {"one_in": 100, "reads": 5000, "skipped": 2, "differences": 1},
         "next": {"step": "switch", "blockers": [EVIL]},
     }, {"differences": [difference]})
-    browser.sees("Failed. The proof failed", f"Switch is not possible: {EVIL}", f"{EVIL} = ", "Load again…")
+    browser.sees("Failed. Verification failed", f"Switch is not possible: {EVIL}", f"{EVIL} = ", "Load again…")
     assert not button(browser, "Switch…").is_enabled() and not browser.driver.find_elements(By.TAG_NAME, "img")
     browser.look("failed-move")
 

@@ -199,7 +199,7 @@ impl<T> IntervalTree<T> {
     }
 
     fn remove_node(&mut self, index: u32, target: u32) -> u32 {
-        assert_ne!(index, NONE, "a range with a value stands in the tree");
+        assert_ne!(index, NONE, "a range with a value is in the tree");
         let (left, right) = (self.nodes[index as usize].left, self.nodes[index as usize].right);
         if index == target {
             if right == NONE {

@@ -143,7 +143,7 @@ impl ProbeProtocol for GrpcHealth {
             Event::Failed { reason: error, .. } => critical(format!(
                 "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing: {error}\""
             )),
-            _ => critical("rpc error: code = Unavailable desc = the server has hung up"),
+            _ => critical("rpc error: code = Unavailable desc = the server closed the connection"),
         }
     }
 }
@@ -188,7 +188,7 @@ impl ProbeProtocol for H2Ping {
                 critical(format!("Failed to dial to {host}:{port}: {error}"))
             }
             Event::TimedOut => critical("HTTP2 ping failed: context deadline exceeded"),
-            _ => critical("HTTP2 ping failed: the server has hung up"),
+            _ => critical("HTTP2 ping failed: the server closed the connection"),
         }
     }
 }

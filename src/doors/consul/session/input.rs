@@ -25,7 +25,7 @@ pub const BODY_MAX: usize = 1 << 20;
 /// The start of a snapshot upload, the only request whose body is unbounded.
 const SNAPSHOT_UPLOAD_PREFIX: &[u8] = b"PUT /v1/snapshot";
 pub const CROSS_SITE_ERROR: &str =
-    "requests from web pages of other hosts are refused; enable ACLs (--consul-acl) and send a token";
+    "requests from web pages of other hosts are rejected; enable ACLs (--consul-acl) and send a token";
 
 impl Session {
     pub(crate) fn on_bytes(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {

@@ -74,8 +74,8 @@ impl Scrape {
         let size = self.bytes;
         for (name, help, value) in [
             ("server_has_leader", "1 if this node has a leader.", u64::from(self.has_leader)),
-            ("server_is_leader", "1 on the leader.", u64::from(self.is_leader)),
-            ("server_is_learner", "1 on a learner.", u64::from(self.is_learner)),
+            ("server_is_leader", "1 if this member is the leader.", u64::from(self.is_leader)),
+            ("server_is_learner", "1 if this member is a learner.", u64::from(self.is_learner)),
             ("server_proposals_committed_total", "Batches of the log that this node has applied.", self.applied_index),
             ("server_proposals_applied_total", "Batches of the log that this node has applied.", self.applied_index),
             ("mvcc_db_total_size_in_bytes", "Size of the keys and their history.", size),

@@ -148,7 +148,7 @@ impl Connection {
             Phase::Parked | Phase::Compressed => {
                 "the client had too much unread output, or too many requests were pending"
             }
-            _ => "the cluster has not answered",
+            _ => "the cluster has not responded",
         })
     }
 }

@@ -67,7 +67,7 @@ const PAGES = {
         ], rows)
         : null,
       most(rows, all, "connection"),
-      unreachable.length ? el("p", { class: "note" }, `This omits the connections of node ${unreachable.join(", ")}, which does not answer.`) : null,
+      unreachable.length ? el("p", { class: "note" }, `This omits the connections of node ${unreachable.join(", ")}, which does not respond.`) : null,
     ];
   },
 
@@ -129,7 +129,7 @@ const PAGES = {
     return [
       el("p", { class: "trail code" }, text(at)),
       rows.length
-        ? table("In line", [
+        ? table("Queue", [
           [of === "keys" ? "lease" : "session", (one) => el("span", { class: "code" }, one.id)],
           ["place", (one) => (one === rows[0] ? "holds it" : number(rows.indexOf(one))), "number"],
           [of === "keys" ? "since revision" : "sequence number", (one) => number(one.sequence), "number"],
@@ -143,6 +143,6 @@ const PAGES = {
 
 /// Ends the holder of a place in a lock's queue: a session or a lease.
 function holder({ kind, name, holder: id }) {
-  if (kind === "keys") return endLease(id, `Its place in line for ${text(name)} is given up, and all its other keys are deleted.`);
-  endSession(id, `Its place in line for ${text(name)} is released, along with everything else that it holds.`);
+  if (kind === "keys") return endLease(id, `Its place in the queue for ${text(name)} is given up, and all its other keys are deleted.`);
+  endSession(id, `Its place in the queue for ${text(name)} is released, along with everything else that it holds.`);
 }

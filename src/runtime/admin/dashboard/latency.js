@@ -85,7 +85,7 @@ async function list() {
 function way(parts) {
   if (!parts) return el("section", { id: "way" }, el("p", { class: "quiet" }, "No writes in the last ten seconds."));
   const names = [
-    ["disk", "the leader’s disk"], ["peers", "other members’ disks"], ["apply", "applying it"], ["rest", "edges, queues, network"],
+    ["disk", "the leader’s disk"], ["peers", "other members’ disks"], ["apply", "applying it"], ["rest", "client connections, queues, network"],
   ];
   const sum = names.reduce((all, [name]) => all + parts[name], 0);
   let from = 0;
@@ -98,7 +98,7 @@ function way(parts) {
     el("dt", {}, el("svg", { viewBox: "0 0 10 10", "aria-hidden": "true" }, el("rect", { class: name, width: 10, height: 10 })), words),
     el("dd", {}, `${millis(parts[name])} ms`, el("span", { class: "quiet" }, ` ${number((parts[name] / sum) * 100)} %`))));
   return el("section", { id: "way" },
-    el("p", {}, `A write takes ${millis(sum)} ms on the average:`),
+    el("p", {}, `A write takes ${millis(sum)} ms on average:`),
     el("svg", { class: "shares", viewBox: "0 0 100 10", preserveAspectRatio: "none", "aria-hidden": "true" }, bar),
     el("dl", { class: "legend" }, legend));
 }

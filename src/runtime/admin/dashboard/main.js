@@ -58,11 +58,11 @@ async function look() {
   } catch (why) {
     if (why.refused) {
       say("");
-      return show(el("h1", {}, "You may not see this cluster."), el("p", { class: "quiet" }, `${why.message}.`));
+      return show(el("h1", {}, "You lack permission to view this cluster."), el("p", { class: "quiet" }, `${why.message}.`));
     }
     failed += 1;
     const asked = cluster ? `node ${cluster.queried_node}` : "this node";
-    say(`${asked} does not answer; this page is out of date`, true);
+    say(`${asked} does not respond; this page is out of date`, true);
     if (failed >= PATIENCE) await goOn();
   }
 }
@@ -86,7 +86,7 @@ async function goOn() {
   // A token that ends with an address is valid only there.
   const shared = token()?.includes("@") === false ? `&token=${token()}` : "";
   if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.queried_node}${shared}`);
-  else say(`node ${cluster?.queried_node ?? ""} does not answer, and no other member can be reached from here; trying again`, true);
+  else say(`node ${cluster?.queried_node ?? ""} does not respond, and no other member can be reached from here; trying again`, true);
 }
 
 window.addEventListener("hashchange", () => {

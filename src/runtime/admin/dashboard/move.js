@@ -1,10 +1,10 @@
-// A live move from etcd: both systems side by side, the lag, the proof, and the next step.
+// A live move from etcd: both systems side by side, the lag, the verification, and the next step.
 
 import { nextStep, seal } from "/dashboard/steps.js";
 import { ask, bytes, count, el, number, show, table } from "/dashboard/page.js";
 
 const HEADLINES = {
-  none: "No move is under way.",
+  none: "No move is in progress.",
   loading: "etcd leads, and quorate loads its data.",
   following: "etcd leads, and quorate follows.",
   fencing: "quorate is taking over. Writes wait.",
@@ -12,7 +12,7 @@ const HEADLINES = {
   returning: "etcd is taking over. Writes wait.",
 };
 /// Each colour has a sign and a word, for readers who cannot see it.
-const HEALTH = { green: ["✓", "In step"], yellow: ["!", "Not in step"], red: ["✕", "Failed"] };
+const HEALTH = { green: ["✓", "In sync"], yellow: ["!", "Not in sync"], red: ["✕", "Failed"] };
 const LOADS = {
   clearing: "Removing the old copy", downloading: "Downloading a snapshot", replicating: "Replicating the snapshot",
 };
@@ -49,7 +49,7 @@ export async function move(cluster, path, query, moved) {
   // The sections keep their places, so that the focus stays on a button when another section appears.
   const section = (...children) => el("section", {}, children);
   show(
-    el("h1", {}, isClosed(report) ? "quorate leads, and the way back is closed." : HEADLINES[report.phase]),
+    el("h1", {}, isClosed(report) ? "quorate leads, and rollback is no longer possible." : HEADLINES[report.phase]),
     section(stale, isBegun ? [verdict(report), problems(report), sides(report)]
       : el("p", { class: "quiet" }, "This cluster is configured for a move from etcd.")),
     section(report.load && loading(report.load)),
@@ -70,8 +70,8 @@ const facts = (all) =>
 
 function introduction() {
   return el("section", { class: "prose" },
-    el("p", {}, "A new quorate cluster can follow a running etcd, prove that it holds the same data, and take over. ",
-      "Writes pause for less than a second, and there is a way back."),
+    el("p", {}, "A new quorate cluster can follow a running etcd, verify that it holds the same data, and take over. ",
+      "Writes pause for less than a second, and you can roll back."),
     el("h2", {}, "How to begin"),
     el("p", {}, "This cluster is not configured for a move. Add these keys to the configuration of every node, ",
       "with the client URLs of all etcd members:"),
@@ -85,18 +85,18 @@ function introduction() {
 function verdict(report) {
   const { health, verification, phase } = report;
   const [sign, word] = HEALTH[health];
-  const words = isClosed(report) ? `The way back is closed: ${report.rollback.reason}.`
+  const words = isClosed(report) ? `Rollback is no longer possible: ${report.rollback.reason}.`
     : phase === "loading" ? "Clients cannot read the copy until it is complete."
-      : !verification ? "There is no proof yet that both systems hold the same data."
-        : !verification.equal ? `The proof failed ${age(verification.age_s)} ago: ${verification.failure}.`
-          : `Both systems were proven equal ${age(verification.age_s)} ago, at revision ${number(verification.revision)}.`;
+      : !verification ? "The data of both systems has not been verified yet."
+        : !verification.equal ? `Verification failed ${age(verification.age_s)} ago: ${verification.failure}.`
+          : `Both systems were verified as equal ${age(verification.age_s)} ago, at revision ${number(verification.revision)}.`;
   return el("p", { class: `verdict ${health}` },
     el("b", {}, el("span", { "aria-hidden": "true" }, `${sign} `), `${word}.`), ` ${words}`);
 }
 
 function problems({ errors }) {
-  return el("ul", { class: "findings", "aria-label": "What is wrong" },
-    errors.split("\n").filter(Boolean).map((line) => el("li", { class: "warning" }, el("b", {}, "Trouble"), " with ", line)));
+  return el("ul", { class: "findings", "aria-label": "Problems" },
+    errors.split("\n").filter(Boolean).map((line) => el("li", { class: "warning" }, el("b", {}, "Problem"), " with ", line)));
 }
 
 /// The two systems, and an arrow from the one that leads to the one that follows.
@@ -116,7 +116,7 @@ function sides(report) {
   return el("div", { class: "sides" },
     side("etcd", primary === "etcd", isClosed(report) ? "left behind" : "follows", [
       ["revision", most("revision", number)],
-      ["members that answer", `${there.length} of ${report.members.length}`],
+      ["reachable members", `${there.length} of ${report.members.length}`],
       ["other clients’ watches", isCounted ? number(there.reduce((sum, one) => sum + one.watches, 0)) : "unknown"],
       ["data file", most("bytes", bytes)],
     ]),
@@ -143,7 +143,7 @@ function latest({ steps, notes, done, error, pause_ms: pause }) {
   const result = pause === null ? "Done." : `${isRehearsal ? "Predicted" : "Done"}: no writes for ${number(pause)} ms.`;
   const took = (ms) => `${ms < 100 ? ms.toFixed(1) : number(ms)} ms`;
   return [
-    el("h2", {}, done ? "The last step" : "The step under way"),
+    el("h2", {}, done ? "The last step" : "The current step"),
     el("ol", { class: "steps" }, steps.map(({ name, ms }) => el("li", {}, el("span", {}, name), el("span", {}, took(ms))))),
     notes.map((text) => el("p", { class: "note" }, text)),
     error ? error.split("\n").map((line) => el("p", { class: "bad" }, `Not done: ${line}.`))
@@ -215,8 +215,8 @@ function comparison({ one_in: oneIn, reads, skipped, differences: differing }, m
     differences.length > 0 && table("The newest differences", [
       ["read", (one) => el("span", { class: "code" }, one.key, one.end && ` to ${one.end}`), "wraps"],
       ["time", (one) => new Date(one.wall_ms).toLocaleString([], { hourCycle: "h23" }), "whole"],
-      ["etcd’s answer", answer("etcd"), "wraps whole"],
-      ["quorate’s answer", answer("quorate"), "wraps whole"],
+      ["etcd’s response", answer("etcd"), "wraps whole"],
+      ["quorate’s response", answer("quorate"), "wraps whole"],
     ], [...differences].reverse()),
   ];
 }

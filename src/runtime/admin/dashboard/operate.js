@@ -33,7 +33,7 @@ function bears({ voters, there }, when) {
   const spare = there - needed;
   const begin = when ? `${when} each` : "Each";
   const needs = `${begin} write needs ${needed} of ${count(voters, "voter")}`;
-  if (spare < 0) return `${needs}, and ${there} ${there === 1 ? "answers" : "answer"}: nothing can be written.`;
+  if (spare < 0) return `${needs}, and ${there} ${there === 1 ? "responds" : "respond"}: nothing can be written.`;
   return spare === 0 ? `${needs}: if one of them fails, nothing can be written.` : `${needs}: ${spare} may fail.`;
 }
 
@@ -44,8 +44,8 @@ function people({ members, leader, permissions: may }, quorum) {
     if (!may.operate) return null;
     const button = (text, act) => el("button", { onclick: act, "aria-label": `${text}: node ${one.id}` }, `${text}…`);
     return el("span", { class: "acts" },
-      one.is_voter && !one.error && one.id !== leader ? button("Make it lead", () => transfer(one, leader)) : null,
-      !one.is_voter ? button("Give it a vote", () => promote(one, quorum)) : null,
+      one.is_voter && !one.error && one.id !== leader ? button("Transfer leadership", () => transfer(one, leader)) : null,
+      !one.is_voter ? button("Promote", () => promote(one, quorum)) : null,
       members.length > 1 ? button("Remove", () => remove(one, leader, quorum)) : null);
   };
   return table("Members", [
@@ -59,18 +59,18 @@ function people({ members, leader, permissions: may }, quorum) {
 }
 
 function transfer({ id, lag }, leader) {
-  propose(`Let node ${id} lead?`, [
+  propose(`Transfer leadership to node ${id}?`, [
     `Node ${leader ?? "that leads"} transfers leadership and becomes a follower. Writes pause briefly, and none is lost. ZooKeeper’s clients may have to connect again, and keep their sessions.`,
     "The quorum does not change.",
     lag > BEHIND && `Node ${id} is ${count(lag, "batch", "batches")} behind, and must catch up first.`,
-  ], `Let node ${id} lead`, async () => ((await order("POST", `/transfer?to=${id}`)) ? `Node ${id} is taking over.` : under));
+  ], `Transfer to node ${id}`, async () => ((await order("POST", `/transfer?to=${id}`)) ? `Node ${id} is taking over.` : under));
 }
 
 function promote({ id, error }, { voters, there }) {
-  propose(`Give node ${id} a vote?`, [
+  propose(`Promote node ${id} to a voter?`, [
     "As a learner it only replicates the log. As a voter it also counts towards the quorum.",
     bears({ voters: voters + 1, there: there + (error ? 0 : 1) }, "From then on"),
-  ], "Give it a vote", async () => ((await order("POST", `/member/${id}?role=voter`)) ? `Node ${id} votes.` : under));
+  ], "Promote", async () => ((await order("POST", `/member/${id}?role=voter`)) ? `Node ${id} is a voter.` : under));
 }
 
 function remove({ id, is_voter: votes, error }, leader, { voters, there }) {
@@ -114,11 +114,11 @@ function underWay(plan, may) {
           : `Node ${step.update} is reached at ${step.address}.`;
   const giveUp = () => propose("Cancel the remaining steps?", [
     "Completed steps are not undone: see the list of members.",
-  ], "Drop the plan", async () => ((await order("DELETE", "/plan")) ? "The remaining steps are cancelled." : under));
+  ], "Cancel the plan", async () => ((await order("DELETE", "/plan")) ? "The remaining steps are cancelled." : under));
   return el("section", {},
     el("h2", {}, "Remaining steps"),
     el("ol", { class: "plan" }, plan.map((step) => el("li", {}, words(step)))),
-    may.operate ? el("p", {}, el("button", { onclick: giveUp }, "Drop the plan…")) : null);
+    may.operate ? el("p", {}, el("button", { onclick: giveUp }, "Cancel the plan…")) : null);
 }
 
 function snapshot({ queried_node: node, members, permissions: may }) {

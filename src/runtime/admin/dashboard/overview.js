@@ -10,9 +10,9 @@ export function overview(cluster) {
   show(
     el("h1", {}, findings.length === 0 ? `${lead}, and all is well.` : grave ? `${lead}. Clients are affected.` : `${lead}. ${count(findings.length, "warning")}.`),
     el("p", { class: "quiet" },
-      `${there} of ${count(members.length, "member")} answer · epoch ${number(cluster.epoch)} · `,
+      `${there} of ${count(members.length, "member")} respond · epoch ${number(cluster.epoch)} · `,
       `batch ${number(cluster.commit)} · cluster ${(cluster.cluster ?? "").slice(0, 8)}`),
-    el("ul", { class: "findings", "aria-label": "What is wrong" }, findings.map(finding)),
+    el("ul", { class: "findings", "aria-label": "Problems" }, findings.map(finding)),
     el("h2", {}, "Operations"), pace(cluster), speeds(operations),
     el("h2", {}, "Members"), people(cluster),
     el("h2", {}, "Checkpoints"), checkpoints(cluster),
@@ -75,7 +75,7 @@ function checkpoints({ members }) {
   return table("Checkpoints", [
     ["node", (one) => [el("span", { class: "narrow" }, "node "), number(one.id)]],
     ["changed since the last", told((now) => bytes(now.changed_bytes)), "number"],
-    ["leaves not in memory", told((now) => number(now.disk_only_leaves)), "number"],
+    ["pages not in memory", told((now) => number(now.disk_only_leaves)), "number"],
     ["being written", told(running), "number long"],
   ], members);
 }

@@ -5,7 +5,7 @@ import { ask, el, number } from "/dashboard/page.js";
 
 /// The flags that override a blocker, and what the user confirms with each. A blocker's text names its flag.
 const OVERRIDES = [
-  ["ignore-clients", "Switch although clients may be left on etcd. etcd will refuse their reads and writes."],
+  ["ignore-clients", "Switch although clients may be left on etcd. etcd will reject their reads and writes."],
   ["port-closed", "I have closed etcd’s client port to everything but this cluster."],
 ];
 /// Milliseconds between two looks at a running step.
@@ -33,7 +33,7 @@ export function nextStep(report, may, isCurrent) {
       button("Switch…", () => takeOver(blockers), blockers, "go"), button("Rehearse", () => begin("rehearse"), blockers),
       verification?.equal === false && button("Load again…", () => start(true)),
     ]],
-    finish: () => [rollback.possible ? "Finish the move when you no longer need the way back." : "Finish the move.", [
+    finish: () => [rollback.possible ? "Finish the move when you no longer need a rollback." : "Finish the move.", [
       button("Finish…", () => finish(may), blockers, "go"), button("Back…", back, rollback.blockers),
     ]],
   }[next.step]?.() ?? ["Wait for this phase to end.", []];
@@ -44,9 +44,9 @@ export function nextStep(report, may, isCurrent) {
     el("p", {}, words),
     may.operate ? el("p", { class: "acts" }, buttons)
       : el("p", { class: "note" }, "This dashboard is read-only. Use ", el("code", { class: "flag" }, "quorate move"),
-        ", or see ", el("a", { href: "#/operate" }, "Operate"), " for the rights."),
+        ", or see ", el("a", { href: "#/operate" }, "Operate"), " for the permissions."),
     refusal && el("p", { class: "bad", role: "status" }, `Not done: ${refusal}.`),
-    el("ul", { class: "findings", "aria-label": "What stands in the way" },
+    el("ul", { class: "findings", "aria-label": "Blockers" },
       blockers.map(reason(next.step === "start" ? "Start" : "Switch")), rollback?.blockers.map(reason("Back"))),
   ];
 }
@@ -64,10 +64,10 @@ async function carryOut(target) {
   refusal = null;
   const unknown = (why) => Object.assign(new Error(`${why}. The page shows what has taken effect`), { isUnknown: true });
   const accepted = await order("POST", `/move/${target}`);
-  if (!accepted) throw unknown("the leader has not answered");
+  if (!accepted) throw unknown("the leader has not responded");
   for (;;) {
     const report = await ask("/move").catch(() => null);
-    if (report?.command?.id !== accepted.command) throw unknown("the leader has changed, or does not answer");
+    if (report?.command?.id !== accepted.command) throw unknown("the leader has changed, or does not respond");
     if (report.command.error) throw new Error(report.command.error.split("\n").join("; "));
     if (report.command.done) return report.command;
     await new Promise((done) => setTimeout(done, LOOK));

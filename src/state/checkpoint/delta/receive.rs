@@ -24,7 +24,7 @@ const ITEMS_PER_STEP: usize = 1024;
 /// The maximum number of entries queued behind leaves that are being trimmed.
 const QUEUE_MAX: usize = 1024;
 
-const MISMATCH: CorruptionError = CorruptionError::Malformed("the difference does not fit this node's checkpoint");
+const MISMATCH: CorruptionError = CorruptionError::Malformed("the delta does not fit this node's checkpoint");
 
 /// The result of [`DeltaReceiver::step`].
 #[derive(Debug)]
