@@ -1,4 +1,4 @@
-# Alert rules for Prometheus, based on /metrics of the admin doors. docs/alarms.md explains each alert and what to do.
+# Alert rules for Prometheus, based on /metrics of the admin ports. docs/alarms.md explains each alert and what to do.
 # All members of a cluster must have the same `job`, as in `scrape_configs` of docs/operations.md.
 
 groups:

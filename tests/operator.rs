@@ -127,13 +127,13 @@ fn an_operator_runs_a_cluster_by_commands() {
     cluster.set_step("handing leadership over");
     let transferee = (1..=3).find(|id| *id != leader).unwrap();
     // Retry the transfer, because the new leader may lose leadership again.
-    retry_until_output(&with_cluster(&["transfer", &transferee.to_string()]), "leads already");
+    retry_until_output(&with_cluster(&["transfer", &transferee.to_string()]), "already the leader");
     await_failure(&with_cluster(&["transfer", "9"]), &["no such member"]);
     let leader = cluster.node(transferee);
     let other = cluster.node((1..=3).find(|id| *id != transferee).unwrap());
     await_failure(
         &["transfer", "--admin", &other.admin.to_string()],
-        &[&format!("node {transferee} leads"), "--admin"],
+        &[&format!("node {transferee} is the leader"), "--admin"],
     );
 
     cluster.set_step("saving a snapshot");
@@ -224,7 +224,7 @@ fn a_member_joins_is_promoted_and_leaves() {
     let first = peers[0]["address"].as_str().unwrap();
 
     cluster.set_step("refusing what cannot be");
-    await_failure(&with_cluster(&["member", "add", "2", "127.0.0.1:9"]), &["a member already"]);
+    await_failure(&with_cluster(&["member", "add", "2", "127.0.0.1:9"]), &["already a member"]);
     await_failure(&with_cluster(&["member", "promote", "4"]), &["not a member"]);
     await_failure(&with_cluster(&["member", "remove", "4"]), &["not a member"]);
     assert!(run_failing(&with_cluster(&["member", "add", "0", "127.0.0.1:9"])).contains("0 is not in 1.."));

@@ -138,7 +138,7 @@ fn help() -> String {
     };
     format!(
         "Runs a server (-server) or a client agent in Consul's place, with Consul's own flags and agent files (-config-file, -config-dir).\n\n\
-         These are supported, as flags or in files:\n{}\nThese are refused, with an error that names an alternative:\n\
+         These are supported, as flags or in files:\n{}\nThese are rejected, with an error that names an alternative:\n\
          {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
          of `quorate serve`.\n",
         flags(|effect| matches!(effect, keys::Effect::Set(_))),

@@ -43,7 +43,7 @@ fn query_member(address: &str, tls: Option<&Arc<ClientConfig>>, secrets: Option<
 pub fn discover_cluster_id(config: &Config) -> Result<ClusterId> {
     let others = || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, address)| address.as_str());
     if config.tls.is_some() || others().next().is_none() {
-        bail!("cluster: a joining node needs the cluster's name; `quorate status --json` of a member shows it");
+        bail!("cluster: a joining node needs the cluster id; `quorate status --json` of a member shows it");
     }
     let mut errors = Vec::new();
     for (address, response) in others().zip(query_members(config, None, others())?) {
@@ -52,5 +52,5 @@ pub fn discover_cluster_id(config: &Config) -> Result<ClusterId> {
             Err(error) => errors.push(format!("{address}: {error}")),
         }
     }
-    bail!("cluster: no member returned the cluster's name, so pass --cluster: {}", errors.join("; "))
+    bail!("cluster: no member returned the cluster id, so pass --cluster: {}", errors.join("; "))
 }

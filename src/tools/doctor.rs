@@ -168,7 +168,7 @@ fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String> {
     match http::request(endpoint, "GET", path, REQUEST_TIMEOUT) {
         Ok((200, text)) => Ok(text),
         Ok((code, text)) => bail!("{code} {}", text.trim()),
-        Err(error) => bail!("{} does not answer: {error}", endpoint.address),
+        Err(error) => bail!("{} does not respond: {error}", endpoint.address),
     }
 }
 
@@ -211,7 +211,7 @@ fn add_cluster_findings(cluster: &Value, report: &mut Report) {
         report.good("clock", format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"));
     }
     if array_items(&cluster["findings"]).next().is_none() {
-        report.good("cluster", "all members answer, and nothing is wrong");
+        report.good("cluster", "all members respond, and report no problems");
     }
 }
 

@@ -98,7 +98,7 @@ fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>)> {
             _ if value == flag.default => {}
             Effect::Ignored => ignored.push(flag.name.to_owned()),
             Effect::Unsupported(hint) => warnings.push(format!("--{} has no effect: {hint}", flag.name)),
-            Effect::Rejected(hint) => bail!("--{} is refused: {hint}", flag.name),
+            Effect::Rejected(hint) => bail!("--{} is not supported: {hint}", flag.name),
         }
     }
     if !ignored.is_empty() {
@@ -154,7 +154,7 @@ fn help() -> String {
     };
     format!(
         "Runs a node in etcd's place, with etcd's own flags, ETCD_ variables or --config-file.\n\n\
-         These are supported:\n{}\nThese are refused, with an error that names an alternative:\n\
+         These are supported:\n{}\nThese are rejected, with an error that names an alternative:\n\
          {}\nAll other etcd flags are accepted and reported as having no effect.\n\
          --quorate-config names a file with keys of `quorate serve`, such as disk, admin and peer-secret.\n",
         names(|effect| matches!(effect, Effect::Set(_))),

@@ -77,7 +77,7 @@ impl EtcdClient {
                     GrpcEvent::Message(_, message) => on_message(&message)?,
                     GrpcEvent::Ended(_, 0, _) => return Ok(()),
                     GrpcEvent::Ended(_, code, text) => {
-                        bail!("{} refuses: {text} (code {code})", self.endpoint);
+                        bail!("{} rejected the request: {text} (code {code})", self.endpoint);
                     }
                 }
             }

@@ -50,7 +50,7 @@ pub fn run(export: Export) -> Result<()> {
 fn export_etcd(args: Args) -> Result<()> {
     let (path, temp_path) = (&args.file, args.file.with_added_extension("part"));
     if path.exists() {
-        bail!("{}: it exists; name another file", path.display());
+        bail!("{}: the file already exists; name another one", path.display());
     }
     let bytes = save(&args, &temp_path).and_then(|bytes| {
         publish(&temp_path, path).with_context(|| path.display().to_string())?;

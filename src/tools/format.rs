@@ -43,7 +43,7 @@ pub fn run(args: Args) -> Result<()> {
     println!("this is its incarnation {incarnation}");
     if args.join {
         println!(
-            "start it, then send this to the leader's admin door: POST /member/{}?address=ADDRESS:PORT&incarnation={incarnation}",
+            "start it, then send this to the leader's admin port: POST /member/{}?address=ADDRESS:PORT&incarnation={incarnation}",
             config.node
         );
     }

@@ -43,10 +43,10 @@ fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: 
         return true;
     };
     let loaded = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
-    let verdict = loaded.as_ref().map_or_else(String::as_str, |_| "whole");
+    let verdict = loaded.as_ref().map_or_else(String::as_str, |_| "intact");
     write_line(
         out,
-        format_args!("  the root of a checkpoint of {} strips, {length} bytes: {verdict}", root.extents.len()),
+        format_args!("  the root of a checkpoint of {} extents, {length} bytes: {verdict}", root.extents.len()),
     );
     loaded.is_ok()
 }
@@ -59,7 +59,7 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -
         for (copy_index, copy) in superblock::read(disk).iter().enumerate() {
             let offset = Superblock::offset(copy_index as u16);
             is_intact &= copy.is_ok();
-            write_line(out, format_args!("super copy {copy_index} at {offset}: {}", describe_copy(copy)));
+            write_line(out, format_args!("superblock copy {copy_index} at {offset}: {}", describe_copy(copy)));
         }
     }
     let recovery = examine(disk, &Params::default(), ExpectedOwner::default())?;
@@ -69,7 +69,7 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -
         match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
             Ok(verified) => {
                 let bytes = verified.trailer.length;
-                write_line(out, format_args!("{}: {bytes} bytes, whole", File::Snapshot(index)));
+                write_line(out, format_args!("{}: {bytes} bytes, intact", File::Snapshot(index)));
                 is_intact &= describe_checkpoint(disk, recovery.superblock.cluster, index, out);
             }
             Err(reason) => {
@@ -122,11 +122,11 @@ fn describe_superblock(superblock: &Superblock, out: &mut String) {
             superblock.cluster, superblock.node, hard_state.incarnation, hard_state.boot
         ),
     );
-    let vote = hard_state.vote.map_or("nobody".into(), |node| format!("node {node}"));
+    let vote = hard_state.vote.map_or("none".into(), |node| format!("node {node}"));
     write_line(
         out,
         format_args!(
-            "promised epoch {}, vote for {vote}, history epoch {}, commit {}, snapshot base {}",
+            "promised epoch {}, vote for {vote}, last epoch {}, commit {}, base {}",
             hard_state.promised, hard_state.last_epoch, hard_state.commit, hard_state.base.index
         ),
     );
@@ -176,11 +176,11 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
         format!("epoch {epoch}, {count} commands, {bytes} bytes, chain {:?}", header.chain)
     });
     let state = match state {
-        SlotState::Present => "whole",
+        SlotState::Present => "intact",
         SlotState::Unknown { torn: true } => "UNKNOWN, perhaps torn by power loss",
         SlotState::Unknown { torn: false } => "UNKNOWN, was durable once",
     };
-    let covered = if *index <= recovery.superblock.hard_state.base.index { ", below the snapshot" } else { "" };
+    let covered = if *index <= recovery.superblock.hard_state.base.index { ", below the base" } else { "" };
     format!("batch {index}: {state}{covered}; {summary}; {position}")
 }
 

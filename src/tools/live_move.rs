@@ -105,7 +105,7 @@ pub fn run(args: Args) -> Result<()> {
     let query =
         |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
     match args.step {
-        Step::Check(nodes) => run_command(&nodes, "check").map(|_| println!("nothing stands in the way of a move")),
+        Step::Check(nodes) => run_command(&nodes, "check").map(|_| println!("nothing blocks a move")),
         Step::Start { reload, nodes } => {
             run_command(&nodes, &format!("start?{}", query(&[("reload", reload)])))?;
             await_verification(&nodes)
@@ -116,16 +116,16 @@ pub fn run(args: Args) -> Result<()> {
             run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
         }
         Step::Switch { ignore_clients, port_closed, pause, consent, nodes } => {
-            consent.confirm("Fence etcd, and let this cluster lead?")?;
+            consent.confirm("Fence etcd, and make this cluster the primary?")?;
             let flags = query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
             let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
-            println!("this cluster leads; no writes for {} ms", result["pause_ms"]);
+            println!("this cluster is the primary; no writes for {} ms", result["pause_ms"]);
             Ok(())
         }
         Step::Back { pause, consent, nodes } => {
-            consent.confirm("Let etcd lead again?")?;
+            consent.confirm("Make etcd the primary again?")?;
             run_command(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms))
-                .map(|result| println!("etcd leads; no writes for {} ms", result["pause_ms"]))
+                .map(|result| println!("etcd is the primary; no writes for {} ms", result["pause_ms"]))
         }
         Step::Finish { detach, consent, nodes } => {
             consent.confirm("End the move? This cannot be undone.")?;

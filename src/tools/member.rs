@@ -52,7 +52,7 @@ pub fn run(args: &Args) -> Result<()> {
         Action::Add { id, address, nodes } => {
             if let Some(member) = find_member(&nodes.leader()?, *id) {
                 bail!(
-                    "node {id} is a member already, at {}; `quorate member promote` makes a learner a voter",
+                    "node {id} is already a member, at {}; `quorate member promote` makes a learner a voter",
                     member["address"].as_str().unwrap_or_default()
                 );
             }
@@ -61,7 +61,7 @@ pub fn run(args: &Args) -> Result<()> {
         Action::Promote { id, nodes } => {
             let member = find_member(&nodes.leader()?, *id).with_context(|| not_a_member(*id))?;
             if member["role"] == "voter" {
-                bail!("node {id} is a voter already");
+                bail!("node {id} is already a voter");
             }
             change_members(nodes, "POST", &format!("/member/{id}?role=voter"))
         }
@@ -96,7 +96,7 @@ fn print_members(node: &NodeStatus) -> Result<()> {
     let status = node.status.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     println!("{:>4}  {:<8}  address", "node", "role");
     for member in status["members"].as_array().into_iter().flatten() {
-        let leader_suffix = if member["id"] == status["leader"] { "  leads" } else { "" };
+        let leader_suffix = if member["id"] == status["leader"] { "  leader" } else { "" };
         let text = |key: &str| member[key].as_str().unwrap_or_default().to_owned();
         let address = match text("address") {
             empty if empty.is_empty() => "none: a cluster of one".to_owned(),

@@ -187,7 +187,7 @@ pub fn send_command(endpoint: &AdminEndpoint, method: &str, target: &str) -> Res
     let value: Value = serde_json::from_str(&body).unwrap_or_default();
     match code {
         200 => Ok(value),
-        _ => bail!("{} refuses: {}", endpoint.address, value["error"].as_str().unwrap_or(body.trim())),
+        _ => bail!("{} rejected the request: {}", endpoint.address, value["error"].as_str().unwrap_or(body.trim())),
     }
 }
 
@@ -204,12 +204,12 @@ fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value> 
     match (code, value) {
         (200, Some(value)) if !value[key].is_null() => Ok(value),
         (404, Some(_)) => {
-            bail!("{address} runs an older release, which has no page {path}; name the admin door of a newer member")
+            bail!("{address} runs an older release, which has no page {path}; name the admin port of a newer member")
         }
         (_, Some(value)) if value["error"].is_string() => {
             bail!("{address}: {}", value["error"].as_str().unwrap_or_default())
         }
-        _ => bail!("{address} answers, but it is not a quorate admin door; check --admin (usually port 7470)"),
+        _ => bail!("{address} responds, but it is not a quorate admin port; check --admin (usually port 7470)"),
     }
 }
 
@@ -219,7 +219,7 @@ pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> anyhow:
             anyhow!("{address}: no TLS: {error}; check --tls-ca and --tls-cert")
         }
         _ => anyhow!(
-            "{address} does not answer: {error}; check --admin, whether the node runs, and whether it needs --tls-ca"
+            "{address} does not respond: {error}; check --admin, whether the node runs, and whether it needs --tls-ca"
         ),
     }
 }
@@ -239,13 +239,13 @@ fn explain_no_leader(status: &[NodeStatus]) -> NoLeaderReason {
     let reported_leader = status.iter().filter_map(|status| status.number("leader")).next();
     if let Some(leader) = reported_leader {
         let is_listed = status.iter().any(|status| status.number("node") == Some(leader));
-        let text = format!("node {leader} leads; name its admin door too, with --admin");
+        let text = format!("node {leader} is the leader; name its admin port too, with --admin");
         // Waiting may help in two cases. If the reported leader responded but does not claim leadership, an election is in
         // progress. If a node did not respond, it may be a leader that has just died.
         return NoLeaderReason { text, is_transient: is_listed || !failures.is_empty() };
     }
     let text = format!(
-        "there is no leader: {} of {} nodes named answer; a majority of the voters must run and reach each other",
+        "there is no leader: {} of {} named nodes respond; a majority of the voters must run and reach each other",
         status.len() - failures.len(),
         status.len()
     );

@@ -63,15 +63,15 @@ fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions> {
     // by default, while the admin port still listens on the old address.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
         bail!(
-            "the configuration changes the address or certificates of the admin door; restart the node to apply these \
-            and the new rights"
+            "the configuration changes the address or certificates of the admin port; restart the node to apply these and the \
+             new permissions"
         );
     }
     if let Some(filter) = LOG_FILTER.get() {
         filter.reload(targets(config.log))?;
     }
     tracing::info!(
-        "the configuration was read again: admin rights and the log level apply now, all other settings after a restart"
+        "the configuration was reloaded: admin permissions and the log level apply now, all other settings after a restart"
     );
     Ok(config.permissions)
 }

@@ -66,7 +66,7 @@ fn to_json(cluster: &Value) -> Value {
 pub fn headline(cluster: &Value) -> String {
     let leader_text = match cluster["leader"].as_u64() {
         Some(leader) => format!("Node {leader} leads"),
-        None => "Nobody leads".into(),
+        None => "There is no leader".into(),
     };
     let has_severity =
         |severity: &str| array_items(&cluster["findings"]).any(|finding| finding["severity"] == severity);
@@ -115,7 +115,7 @@ pub fn format_members(cluster: &Value) -> String {
         ">disk",
         "checkpoint",
         "version",
-        "admin door",
+        "admin port",
     ];
     format_table(&headers, &array_items(&cluster["members"]).map(row).collect::<Vec<_>>())
 }
@@ -126,7 +126,7 @@ fn format_checkpoint(status: &Value) -> String {
         [_, Some(total @ 1..), Some(done), _] => {
             format!("{} % of {}", (100 * done / total).min(100), format_bytes(total))
         }
-        [Some(missing @ 1..), ..] => format!("{missing} leaves on disk only"),
+        [Some(missing @ 1..), ..] => format!("{missing} pages on disk only"),
         [.., Some(changed)] => format!("{} changed", format_bytes(changed)),
         _ => "-".into(),
     }

@@ -84,7 +84,7 @@ fn describe_batch(batch: &Value) -> String {
     let longest = &batch["longest"];
     let step = match longest["step"].as_str().unwrap_or_default() {
         "queue" => "behind earlier batches".to_owned(),
-        "disk" => format!("for the disk of node {}, which leads", longest["node"]),
+        "disk" => format!("for the disk of node {}, the leader", longest["node"]),
         "follower" => format!("for the acknowledgement of node {}", longest["node"]),
         _ => "to be applied".to_owned(),
     };
@@ -107,7 +107,7 @@ fn describe_batch(batch: &Value) -> String {
     }
     let _ = writeln!(
         text,
-        "; decided {}, applied {}",
+        "; committed {}, applied {}",
         format_duration(&batch["committed"]),
         format_duration(&batch["applied"])
     );

@@ -17,7 +17,7 @@ pub fn run(args: &Args) -> Result<()> {
     let old_leader = args.nodes.leader()?;
     let old_id = old_leader.number("node");
     if args.id.map(u64::from) == old_id {
-        println!("node {} leads already", old_id.unwrap_or_default());
+        println!("node {} is already the leader", old_id.unwrap_or_default());
         return Ok(());
     }
     let query = args.id.map(|id| format!("?to={id}")).unwrap_or_default();
@@ -33,7 +33,7 @@ pub fn run(args: &Args) -> Result<()> {
         .iter()
         .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))
         .context("the new leader is gone again; see `quorate status`")?;
-    println!("node {new_leader} leads, epoch {epoch}");
+    println!("node {new_leader} is the leader, epoch {epoch}");
     match args.id {
         Some(id) if u64::from(id) != new_leader => {
             bail!("node {id} was requested, but node {new_leader} was elected")

@@ -181,7 +181,7 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     for signal in signals.forever() {
         match signal {
             SIGHUP => {
-                agent.reload().unwrap_or_else(|error| tracing::error!("the configuration stays as it was: {error:#}"))
+                agent.reload().unwrap_or_else(|error| tracing::error!("the configuration was not reloaded: {error:#}"))
             }
             SIGINT if !agent.config.leaves_on_interrupt => break,
             SIGTERM if !agent.config.leaves_on_terminate => break,
@@ -208,7 +208,7 @@ impl Agent {
                     spawn_limited(&running, move || drop(serve(&agent, &connection)));
                 }
                 Err(error) => {
-                    tracing::warn!("cannot take a connection: {error}");
+                    tracing::warn!("cannot accept a connection: {error}");
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
@@ -227,7 +227,7 @@ impl Agent {
         self.apply_config(&config);
         let change_lock = lock(&self.change_lock);
         lock(&self.registry).replace_files(config.definitions);
-        tracing::info!("the configuration was read again: services, checks, tokens and node_meta apply now");
+        tracing::info!("the configuration was reloaded: services, checks, tokens and node_meta apply now");
         sync::reconcile(self, &change_lock);
         self.save()
     }

@@ -60,7 +60,7 @@ const fn rejected(path: &'static str, flag: &'static str, hint: &'static str) ->
 const DATACENTERS_HINT: &str = "there is no gossip; -datacenters names the servers of other datacenters";
 const STDERR_HINT: &str = "the log goes to standard error";
 const CA_FILE_HINT: &str =
-    "authorities are read from one file; write those in this directory into one, and name it with ca_file";
+    "CA certificates are read from one file; write those in this directory into one, and name it with ca_file";
 const CIPHER_SUITES_HINT: &str = "the suites are those of TLS 1.3, and of 1.2 those with forward secrecy";
 
 pub const KEYS: &[Key] = &[

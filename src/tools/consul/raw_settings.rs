@@ -108,7 +108,7 @@ impl RawSettings {
                 Effect::Unsupported(hint) if !is_default => {
                     warnings.push(format!("{name} has no effect: {hint}"));
                 }
-                Effect::Rejected(hint) if !is_default => bail!("{name} is refused: {hint}"),
+                Effect::Rejected(hint) if !is_default => bail!("{name} is not supported: {hint}"),
                 _ => {}
             }
         }

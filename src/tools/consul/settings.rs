@@ -289,8 +289,8 @@ impl Settings {
         let has_own_tls = extra_args.tls_cert.is_some();
         if let Some(key) = self.tls.server_tls_setting.filter(|_| args.members.is_some() && !has_own_tls) {
             bail!(
-                "{key} is refused: it would not encrypt the traffic between servers. Issue each server a certificate with the \
-                 name node-ID.quorate, and name it in -quorate-config (tls-cert, tls-key, tls-ca); or remove this key, and \
+                "{key} is not supported: it would not encrypt the traffic between servers. Issue each server a certificate with \
+                 the name node-ID.quorate, and name it in -quorate-config (tls-cert, tls-key, tls-ca); or remove this key, and \
                  authenticate the servers with -peer-secret"
             );
         }

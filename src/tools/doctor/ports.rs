@@ -22,7 +22,7 @@ pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report
                 None if running.is_some() => node_ports.push(label),
                 None => report.warn(
                     "ports",
-                    format!("{address} of the {door} door is taken by another user's process"),
+                    format!("{address}, the {door} port, is in use by another user's process"),
                     format!(
                         "If that is the node itself, all is well: run this as root to see it. If not, stop that process, or \
                          pass another --{door}."
@@ -30,24 +30,24 @@ pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report
                 ),
                 Some((pid, name)) => report.bad(
                     "ports",
-                    format!("{address} of the {door} door is taken by process {pid}, {name}"),
+                    format!("{address}, the {door} port, is in use by process {pid}, {name}"),
                     format!("Stop that process, or pass another --{door}."),
                 ),
             },
             Err(ErrorKind::PermissionDenied) => report.bad(
                 "ports",
-                format!("this user may not listen at {address} for the {door} door"),
+                format!("this user may not listen at {address} for the {door} port"),
                 "Pass a port from 1024 on, or allow it by AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit.",
             ),
             Err(error) => report.bad(
                 "ports",
-                format!("the {door} door cannot listen at {address}: {error}"),
+                format!("the {door} port cannot listen at {address}: {error}"),
                 format!("Pass an address that this host has, by --{door}."),
             ),
         }
     }
     if !free.is_empty() {
-        report.good("ports", format!("free are {}", free.join(", ")));
+        report.good("ports", format!("these ports are free: {}", free.join(", ")));
     }
     if !node_ports.is_empty() {
         report.good("ports", format!("the node listens at {}", node_ports.join(", ")));

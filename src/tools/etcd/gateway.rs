@@ -83,7 +83,7 @@ pub fn run(command: &str, flags: &[String]) -> Result<()> {
         let serve =
             |client| thread_builder().spawn(move || dial(&members, index, delay).map(|member| relay(&client, &member)));
         if let Err(error) = client.and_then(serve) {
-            tracing::warn!("cannot take a connection: {error}");
+            tracing::warn!("cannot accept a connection: {error}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -108,7 +108,7 @@ fn dial(members: &Members, index: usize, delay: Duration) -> Option<TcpStream> {
             .find_map(|resolved| TcpStream::connect_timeout(&resolved, DIAL_TIMEOUT).ok());
         let mut retry_at = retry_at.lock().ok()?;
         if stream.is_none() && *retry_at <= now {
-            tracing::warn!("{address} does not answer; new connections go to the other members");
+            tracing::warn!("{address} does not respond; new connections go to the other members");
         }
         *retry_at = if stream.is_some() { now } else { Instant::now() + delay };
         stream

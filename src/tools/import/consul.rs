@@ -37,7 +37,7 @@ pub struct Args {
 pub fn run(args: Args) -> Result<()> {
     let config = crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     if config.members.len() > 1 && config.cluster.is_none() {
-        bail!("cluster: every founding member needs the same name; pass --cluster");
+        bail!("cluster: every founding member needs the same cluster id; pass --cluster");
     }
     let mut servers: Vec<String> = config.members.iter().map(|(node, _)| default_node_name(*node)).collect();
     if servers.is_empty() {

@@ -81,7 +81,7 @@ pub fn run(mut args: Args) -> Result<()> {
         flags => crate::tools::etcd::build_config(flags)?,
     };
     if config.members.len() > 1 && config.cluster.is_none() {
-        bail!("cluster: every founding member needs the same name; pass --cluster");
+        bail!("cluster: every founding member needs the same cluster id; pass --cluster");
     }
     let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
     let (kv, stats) = match &args.file {

@@ -60,7 +60,7 @@ pub fn run(args: Args) -> Result<()> {
         bail!("an observer receives everything from the others: make its directory by `quorate format`");
     }
     if config.members.len() > 1 && config.cluster.is_none() {
-        bail!("cluster: every founding member needs the same name; pass --cluster");
+        bail!("cluster: every founding member needs the same cluster id; pass --cluster");
     }
     let log_dir = args.datalogdir.as_deref().unwrap_or(&args.datadir);
     let mut state = read(&args.datadir, log_dir, args.overrides, |line| eprintln!("{line}"))?;

@@ -59,7 +59,7 @@ pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    ensure!(!args.to.exists(), "{}: it exists; name another file", args.to.display());
+    ensure!(!args.to.exists(), "{}: the file already exists; name another one", args.to.display());
     let initial = args.file.as_ref().map(|file| {
         let (_, verified, machine) = standalone::load(file)?;
         let base = snapshot::decode_seal(&verified.seal)

@@ -21,7 +21,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Saves a snapshot in a file that must not exist.
 pub fn save_to_file(path: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
-    ensure!(!path.exists(), "{}: it exists; name another file", path.display());
+    ensure!(!path.exists(), "{}: the file already exists; name another one", path.display());
     let temp_path = path.with_added_extension("part");
     let (trailer, source) = download(&temp_path, existing, nodes)?;
     publish(&temp_path, path).with_context(|| format!("cannot write {}", path.display()))?;
@@ -91,7 +91,7 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
         let mut text = String::new();
         body.take(64 << 10).read_to_string(&mut text).map_err(read_error)?;
         let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        bail!("{source} refuses: {}", value["error"].as_str().unwrap_or(text.trim()));
+        bail!("{source} rejected the request: {}", value["error"].as_str().unwrap_or(text.trim()));
     }
     let mut out = private_file::create(temp_path).with_context(context)?;
     let (mut buf, mut received) = (vec![0; 256 << 10], 0);

@@ -82,7 +82,7 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
         Ok(Some(trailer)) => Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer)),
         Ok(None) => {
             bail!(
-                "{}: not a complete snapshot: it has no trailer; it was cut short, or is another kind of file",
+                "{}: not a complete snapshot: it has no trailer; it was truncated, or is another kind of file",
                 path.display()
             )
         }

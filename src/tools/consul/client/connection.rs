@@ -155,7 +155,7 @@ impl Connection {
                     return Err(error);
                 }
                 Err(_) if should_abort() => {
-                    return Err(io::Error::new(ErrorKind::TimedOut, "the server did not answer in time"));
+                    return Err(io::Error::new(ErrorKind::TimedOut, "the server did not respond in time"));
                 }
                 Err(_) if poll_once => return Ok(()),
                 Err(_) => {}

@@ -58,7 +58,7 @@ impl Agent {
             Some(response) => {
                 tracing::warn!("the node stays in the catalog: {}", String::from_utf8_lossy(&response.body))
             }
-            None => tracing::warn!("the node stays in the catalog, because no server answers"),
+            None => tracing::warn!("the node stays in the catalog, because no server responds"),
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl Heartbeater {
         }
         agent.servers.all_unreachable.store(true, Relaxed);
         errors.sort();
-        bail!("no server answers; check retry_join, and client_addr on the servers. {}", errors.join("; "))
+        bail!("no server responds; check retry_join, and client_addr on the servers. {}", errors.join("; "))
     }
 }
 

@@ -123,6 +123,6 @@ fn a_restriction_that_cannot_be_enforced_is_rejected() {
         r#"http_config { allow_write_http_from = ["10.0.0.0/8"] }"#,
         "acl { enable_key_list_policy = true }",
     ] {
-        assert!(build_plan(&[], file).is_err_and(|error| message(error).contains("is refused")), "{file}");
+        assert!(build_plan(&[], file).is_err_and(|error| message(error).contains("is not supported")), "{file}");
     }
 }

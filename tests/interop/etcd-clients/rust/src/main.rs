@@ -31,7 +31,7 @@ async fn main() {
     let hosts = std::env::args().nth(1).expect("usage: interop-etcd-client HOST:PORT[,HOST:PORT...]");
     let hosts: Vec<&str> = hosts.split(',').collect();
     let options = ConnectOptions::new().with_require_leader(true).with_connect_timeout(PATIENCE);
-    let client = Client::connect(&hosts, Some(options)).await.expect("no server answers");
+    let client = Client::connect(&hosts, Some(options)).await.expect("no server responds");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is right").as_nanos();
     let mut failed = false;
     macro_rules! run {
