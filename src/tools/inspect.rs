@@ -209,7 +209,8 @@ mod tests {
     fn an_intact_log_is_described() {
         let (mut disk, mut text) = (sample_disk(), String::new());
         assert_eq!(describe(&mut disk, true, &mut text), Ok(true));
-        for part in ["generation 5", "segment-00000: batches 1 to 4", "batch 6: whole", "6 batches intact, 0 unknown"] {
+        for part in ["generation 5", "segment-00000: batches 1 to 4", "batch 6: intact", "6 batches intact, 0 unknown"]
+        {
             assert!(text.contains(part), "no `{part}` in\n{text}");
         }
     }
@@ -224,8 +225,8 @@ mod tests {
         disk.files.get_mut(&File::Superblock).unwrap()[50] ^= 1;
         let (before, mut text) = (disk.files.clone(), String::new());
         assert_eq!(describe(&mut disk, false, &mut text), Ok(false));
-        assert!(text.contains("super copy 0 at 0: damaged"), "{text}");
+        assert!(text.contains("superblock copy 0 at 0: damaged"), "{text}");
         assert!(text.contains("batch 3: UNKNOWN, was durable once"), "{text}");
-        assert!(!text.contains("batch 4: whole") && disk.files == before);
+        assert!(!text.contains("batch 4: intact") && disk.files == before);
     }
 }

@@ -152,7 +152,7 @@ mod tests {
             lines,
             [
                 "2026-12-31 23:59:59.250  batch 812, 214 commands: 41.2 ms, of which 38.9 ms for the acknowledgement of node 2",
-                "    queue 0.3 ms, then own disk 1.1 ms, node 2 38.9 ms, node 3 44.0 ms; decided 38.9 ms, applied 40.9 ms",
+                "    queue 0.3 ms, then own disk 1.1 ms, node 2 38.9 ms, node 3 44.0 ms; committed 38.9 ms, applied 40.9 ms",
                 "    node 2 since arrival: disk 38.1 ms, committed 39.2 ms, applied -",
             ]
         );

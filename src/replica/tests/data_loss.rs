@@ -248,9 +248,9 @@ fn election_deadlock_is_reported_once() {
     ];
     cluster.run(20_000);
     assert_eq!(cluster.log_lines.len(), cluster.nodes.iter().filter(|node| node.election_deadlock().is_some()).count());
-    assert!(!cluster.log_lines.is_empty(), "a node reports the impasse");
+    assert!(!cluster.log_lines.is_empty(), "a node reports the deadlock");
     for line in &cluster.log_lines {
-        for text in ["node 1 has lost batch 5", "node 2 has lost the snapshot", "node 3 ends at batch 3", "restore"] {
+        for text in ["node 1 has lost batch 5", "node 2 has lost the checkpoint", "node 3 ends at batch 3", "restore"] {
             assert!(line.contains(text), "{line}");
         }
     }
@@ -259,7 +259,7 @@ fn election_deadlock_is_reported_once() {
     cluster.isolated = vec![NodeId(3)];
     cluster.run(20_000);
     assert!(
-        cluster.log_lines.len() > lines_before && cluster.log_lines[lines_before].contains("node 3 does not answer"),
+        cluster.log_lines.len() > lines_before && cluster.log_lines[lines_before].contains("node 3 does not respond"),
         "{:?}",
         cluster.log_lines
     );

@@ -96,7 +96,7 @@ fn invalid_or_unsafe_settings_are_rejected_by_name() {
         (&["--listen-metrics-urls=https://127.0.0.1:1"], "--cert-file is missing"),
         (&["--initial-cluster-state=odd"], "neither new nor existing"),
         (&["--heartbeat-interval=x"], "not a number"),
-        (&["--unsafe-no-fsync"], "--unsafe-no-fsync is refused"),
+        (&["--unsafe-no-fsync"], "--unsafe-no-fsync is not supported"),
         (&["--listen-peer-urls=unix://a:1"], "cannot use Unix sockets"),
         (&["--discovery-srv=example"], "--initial-cluster"),
         (&["--self-signed-cert-validity=0"], "not a number of years"),
