@@ -259,7 +259,7 @@ impl World {
         let lost_index = self.epilogue.lost_index;
         let name = if lost_index.0 == 0 { "snapshot".into() } else { format!("batch {lost_index} ") };
         if let Some(message) = &self.epilogue.loss_report {
-            if !message.contains(&name) {
+            if !(message.contains(&name) || lost_index.0 == 0 && message.contains("checkpoint")) {
                 let message = format!("19: every copy of {name} is damaged, but the report is: {message}");
                 return self.fail(message);
             }
