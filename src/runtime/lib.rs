@@ -21,6 +21,7 @@ mod event_loop;
 mod file_worker;
 #[cfg(feature = "glommio")]
 mod glommio;
+pub mod http_client;
 mod import;
 mod kernel;
 mod keys;

@@ -10,15 +10,21 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_doors::probe::{AddressPolicy, CancelToken, Endpoint, Event, Probe, RUNNING_MAX, Step, TlsOptions};
+use quorate_doors::probe::{
+    AddressPolicy, CancelToken, Endpoint, Event, HttpResponse, Probe, RUNNING_MAX, Step, TlsOptions,
+};
 use quorate_tls::{self as tls, Socket};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustls::ClientConfig;
 
+use crate::http_client::{self, HttpRequest, Limits, Response};
+
 const STACK_BYTES: usize = 256 << 10;
 /// The limit on the output read from a program.
 const OUTPUT_MAX: u64 = 64 << 10;
+/// Reading an HTTP response stops after this many bytes, since the status is known by then.
+const RESPONSE_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 struct ProbeQueue {
@@ -134,6 +140,20 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
                 Ok(length) => protocol.on_event(received_event(&conn, &buffer[..length])),
                 Err(error) => protocol.on_event(error_event(&error)),
             },
+            Step::Http(request) => {
+                match send_http(std::mem::replace(&mut conn, Connection::None), &request, deadline) {
+                    Ok((response, body)) => protocol.on_event(Event::Response(HttpResponse {
+                        status: response.status().as_u16(),
+                        reason: response.status().canonical_reason().unwrap_or_default(),
+                        location: response
+                            .headers()
+                            .get("location")
+                            .and_then(|value| str::from_utf8(value.as_bytes()).ok()),
+                        body: &body,
+                    })),
+                    Err(error) => protocol.on_event(error_event(&error)),
+                }
+            }
             Step::Exec(args) => match run_program(&args, Duration::from_nanos(timeout.0), || {
                 Instant::now() < deadline && !interrupter.is_cancelled()
             }) {
@@ -151,7 +171,7 @@ fn received_event<'a>(conn: &Connection, bytes: &'a [u8]) -> Event<'a> {
 fn error_event(error: &std::io::Error) -> Event<'static> {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => Event::TimedOut,
-        ErrorKind::ConnectionReset => Event::Closed,
+        ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => Event::Closed,
         _ => Event::Failed { reason: describe_error(error), is_reachable: true },
     }
 }
@@ -280,6 +300,20 @@ fn receive(conn: &mut Connection, buf: &mut [u8], remaining: Duration) -> std::i
             socket.stream().set_read_timeout(Some(remaining))?;
             socket.read(buf)
         }
+    }
+}
+
+/// Sends a request over a connection that `connect` has opened under the probe's policy. Returns the response and its body.
+fn send_http(conn: Connection, request: &HttpRequest, deadline: Instant) -> std::io::Result<(Response, Vec<u8>)> {
+    let Connection::Stream(socket) = conn else { return Err(ErrorKind::NotConnected.into()) };
+    let limits = Limits { deadline: Some(deadline), received_bytes: Some(RESPONSE_MAX) };
+    let mut response = http_client::send(*socket, request, limits)?;
+    let mut body = Vec::new();
+    let result = response.body_mut().as_reader().read_to_end(&mut body);
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => Err(error),
+        // The status decides the result, so a truncated or malformed body is no failure.
+        _ => Ok((response, body)),
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_runtime as runtime;
 use quorate_runtime::config::{self, Config};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::Context;
@@ -79,9 +79,10 @@ fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions> {
 /// The handle for changing the log level at run time.
 static LOG_FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Returns the log filter for `level`. Audit events are logged regardless of the level.
+/// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP client never logs, because
+/// its requests contain tokens.
 fn targets(level: Level) -> Targets {
-    Targets::new().with_default(level).with_target(audit::TARGET, Level::INFO)
+    Targets::new().with_default(level).with_target(audit::TARGET, Level::INFO).with_target("ureq", LevelFilter::OFF)
 }
 
 /// Sets up logging to standard error.

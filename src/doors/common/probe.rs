@@ -79,6 +79,8 @@ pub enum Event<'a> {
     Started,
     Connected,
     Received(&'a [u8]),
+    /// The response to `Step::Http`.
+    Response(HttpResponse<'a>),
     /// The remote side has closed the connection.
     Closed,
     /// The timeout passed without input.
@@ -98,8 +100,38 @@ pub enum Step {
     Connect(Endpoint),
     Send(Vec<u8>),
     Receive,
+    /// Sends an HTTP request over the current connection, reads the response, and closes the connection.
+    Http(HttpRequest),
     Exec(Vec<String>),
     Done(&'static str, String),
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct HttpRequest {
+    pub method: String,
+    /// The value of the `Host` header.
+    pub host: String,
+    /// The path and the query.
+    pub target: String,
+    /// The sender adds `Host`, `Connection` and `Content-Length`, so these must not appear here.
+    pub headers: Vec<(String, String)>,
+    pub body: Vec<u8>,
+}
+
+impl HttpRequest {
+    pub fn new(method: &str, host: &str, target: &str) -> HttpRequest {
+        HttpRequest { method: method.into(), host: host.into(), target: target.into(), ..HttpRequest::default() }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HttpResponse<'a> {
+    pub status: u16,
+    /// The standard reason phrase of the status.
+    pub reason: &'a str,
+    pub location: Option<&'a str>,
+    /// The body, which is cut short if it is very long or malformed.
+    pub body: &'a [u8],
 }
 
 /// Where to connect.

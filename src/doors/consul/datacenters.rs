@@ -292,7 +292,7 @@ impl ProbeProtocol for CallRunner {
                 let idle_time = *self.idle_time.insert(self.idle_time.unwrap_or_default().plus(POLL_INTERVAL));
                 if idle_time < self.calls.timeout { Step::Receive } else { self.next_server() }
             }
-            Event::Closed | Event::Failed { .. } | Event::Exited(..) => match self.parse() {
+            Event::Closed | Event::Failed { .. } | Event::Exited(..) | Event::Response(_) => match self.parse() {
                 None => self.next_server(),
                 Some(response) if self.calls.validator.is_some_and(|validator| !validator(&response.json)) => {
                     self.next_call()

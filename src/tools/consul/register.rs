@@ -1,16 +1,17 @@
 //! Registers the services and checks from a server's configuration files through its HTTP API.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_doors::consul::local::ADMIN_TOKEN_HEADER;
 use quorate_doors::consul::secrets::SharedToken;
-use quorate_wire::response::read_to_close;
+use quorate_runtime::http_client::{self, HttpRequest, Limits};
+use quorate_tls::Socket;
 use serde_json::Value;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,7 +101,11 @@ fn send(server: &Server, path: &str, definition: &Definition, action: &str) -> b
             }
             // The server has no leader yet, or does not listen yet.
             Ok((500, body)) if body.contains("No cluster leader") => {}
-            Err(_) => {}
+            Err(error) if error.kind() != io::ErrorKind::InvalidInput => {}
+            Err(error) => {
+                tracing::error!("{} is not {action}: {error}", definition.id());
+                return false;
+            }
             Ok((status, body)) => {
                 tracing::error!("{} is not {action}: {status}: {body}", definition.id());
                 return false;
@@ -126,18 +131,14 @@ fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {
 
 fn put(server: &Server, path: &str, Definition { token, body, .. }: &Definition) -> io::Result<(u16, String)> {
     let Server { endpoint, admin_token } = server;
-    let mut stream = connect(endpoint)?;
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    let body = body.to_string();
-    let length = body.len();
-    let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
-    let host = if let Endpoint::Tcp(endpoint) = endpoint { endpoint.to_string() } else { "localhost".into() };
-    let head = format!(
-        "PUT {path} HTTP/1.1\r\nHost: {host}\r\n{token}{ADMIN_TOKEN_HEADER}: {admin_token}\r\nConnection: close\r\n"
-    );
-    stream.write_all(format!("{head}Content-Length: {length}\r\n\r\n{body}").as_bytes())?;
-    let mut bytes = Vec::new();
-    stream.take(64 << 10).read_to_end(&mut bytes)?;
-    let response = read_to_close(&bytes).map_err(io::Error::other)?;
-    Ok((response.status, String::from_utf8_lossy(&response.body).trim().into()))
+    let host = if let Endpoint::Tcp(address) = endpoint { address.to_string() } else { "localhost".into() };
+    let mut request = HttpRequest { body: body.to_string().into(), ..HttpRequest::new("PUT", &host, path) };
+    request.headers.push((ADMIN_TOKEN_HEADER.into(), admin_token.clone()));
+    if !token.is_empty() {
+        request.headers.push(("X-Consul-Token".into(), token.clone()));
+    }
+    let limits = Limits { deadline: Some(Instant::now() + REQUEST_TIMEOUT), received_bytes: Some(64 << 10) };
+    let mut response = http_client::send(Socket::Plain(connect(endpoint)?), &request, limits)?;
+    let text = io::read_to_string(response.body_mut().as_reader())?;
+    Ok((response.status().as_u16(), text.trim().into()))
 }

@@ -86,7 +86,7 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
     let read_error = |e: std::io::Error| anyhow!("{source} stopped sending: {e}; try again");
     let context = || format!("cannot write {}", temp_path.display());
     let result = http::open(endpoint, "GET", "/snapshot", READ_TIMEOUT);
-    let (code, length, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
+    let (code, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
         let mut text = String::new();
         body.take(64 << 10).read_to_string(&mut text).map_err(read_error)?;
@@ -94,18 +94,9 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
         bail!("{source} rejected the request: {}", value["error"].as_str().unwrap_or(text.trim()));
     }
     let mut out = private_file::create(temp_path).with_context(context)?;
-    let (mut buf, mut received) = (vec![0; 256 << 10], 0);
-    loop {
-        match body.read(&mut buf).map_err(read_error)? {
-            0 => break,
-            n => {
-                out.write_all(&buf[..n]).with_context(context)?;
-                received += n as u64;
-            }
-        }
-    }
-    if length != Some(received) {
-        bail!("{source} sent {received} of {} bytes; try again", length.unwrap_or(0));
+    let mut buf = vec![0; 256 << 10];
+    while let length @ 1.. = body.read(&mut buf).map_err(read_error)? {
+        out.write_all(&buf[..length]).with_context(context)?;
     }
     out.sync_all().with_context(context)?;
     // Drops the cached pages, so that the check reads the file from the disk.

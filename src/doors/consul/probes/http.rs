@@ -1,14 +1,14 @@
-//! HTTP checks: sends a request and maps the response to a status. Redirects are followed as in Go's client.
+//! HTTP checks: describes the request, and maps the response to a status. Redirects are followed as in Go's client. Each one
+//! needs a new `Step::Connect`, so the runtime checks every address against the probe's policy.
 
-use quorate_door::probe::{CHECK_HEADER, Endpoint, Event, ProbeProtocol, Step, TlsOptions};
+use quorate_door::probe::{CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
-use quorate_wire::response::{BodyStatus, take_head};
 
 use crate::definitions::OUTPUT_MAX;
 
-/// Reading stops after this many bytes, since the status is known by then.
-const RESPONSE_MAX: usize = 1 << 20;
-const HEADERS_MAX: usize = 64;
+/// A check may not set these headers. With other framing, a server could parse the body as a second request, which would lack
+/// `CHECK_HEADER`. `Host` is sent separately.
+const RESERVED_HEADERS: [&str; 5] = ["Host", "Connection", "Content-Length", "Transfer-Encoding", "Expect"];
 const REDIRECTS_MAX: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -27,7 +27,6 @@ pub struct HttpProbe {
     /// The current URL, after redirects.
     pub current_url: Url,
     pub redirects: u32,
-    pub input: Vec<u8>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,6 +66,15 @@ impl Url {
         Some(Url { path, ..self.clone() })
     }
 
+    /// The path and the query, with percent escapes for the bytes that a request line may not contain.
+    fn target(&self) -> String {
+        let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+        self.path.bytes().map(escape).collect()
+    }
+
     fn authority(&self) -> String {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         if self.port == if self.is_tls { 443 } else { 80 } { host } else { format!("{host}:{}", self.port) }
@@ -92,71 +100,45 @@ impl HttpProbe {
         Step::Connect(Endpoint { host, port: *port, is_udp: false, tls })
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn request(&self) -> HttpRequest {
         let header = |name: &str| self.headers.iter().find(|(header, _)| header.eq_ignore_ascii_case(name));
-        let authority = self.current_url.authority();
-        let host = header("Host").map_or(&authority, |(_, host)| host);
-        let mut out = format!("{} {} HTTP/1.1\r\nHost: {host}\r\n", self.method, self.current_url.path);
+        let mut headers = vec![(CHECK_HEADER.into(), "1".into())];
         for (name, default) in [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")] {
             if header(name).is_none() {
-                out.push_str(&format!("{name}: {default}\r\n"));
+                headers.push((name.into(), default.into()));
             }
         }
-        // `CHECK_HEADER` marks the request as a health check. It precedes the check's own headers, so they cannot override it.
-        // `Connection: close` keeps a server from parsing the body as a second, unmarked request.
-        out.push_str(&format!("{CHECK_HEADER}: 1\r\n"));
-        for (name, value) in self.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Host")) {
-            out.push_str(&format!("{name}: {value}\r\n"));
+        let is_reserved = |name: &str| RESERVED_HEADERS.iter().any(|reserved| reserved.eq_ignore_ascii_case(name));
+        headers.extend(self.headers.iter().filter(|(name, _)| !is_reserved(name)).cloned());
+        HttpRequest {
+            method: self.method.clone(),
+            host: header("Host").map_or_else(|| self.current_url.authority(), |(_, host)| host.clone()),
+            target: self.current_url.target(),
+            headers,
+            body: self.body.clone().into(),
         }
-        if !self.body.is_empty() {
-            out.push_str(&format!("Content-Length: {}\r\n", self.body.len()));
-        }
-        (out + "Connection: close\r\n\r\n" + &self.body).into_bytes()
     }
 
-    /// Evaluates the response. Returns `None` if it is incomplete.
-    fn evaluate(&mut self, is_eof: bool) -> Option<Step> {
-        let (mut rest, is_eof) = (&self.input[..], is_eof || self.input.len() > RESPONSE_MAX);
-        let mut response = match take_head::<HEADERS_MAX>(&mut rest) {
-            Ok(Some(response)) => response,
-            Ok(None) if !is_eof => return None,
-            _ => return Some(self.fail("malformed HTTP response")),
-        };
-        let code = response.status;
-        let location =
-            response.headers().get_all("location").next().and_then(|target| std::str::from_utf8(target).ok());
+    fn on_response(&mut self, HttpResponse { status: code, reason, location, body }: HttpResponse<'_>) -> Step {
         if let (301 | 302 | 303 | 307 | 308, false, Some(target)) = (code, self.disable_redirects, location) {
-            let Some(current_url) = self.current_url.join(target) else {
-                return Some(self.fail("invalid redirect location"));
-            };
+            let Some(url) = self.current_url.join(target) else { return self.fail("invalid redirect location") };
             if self.redirects == REDIRECTS_MAX {
-                return Some(self.fail("stopped after 10 redirects"));
+                return self.fail("stopped after 10 redirects");
             }
             if code < 307 && self.method != "HEAD" {
-                (self.method, self.body) = ("GET".into(), String::new());
+                self.method = "GET".into();
+                self.body.clear();
             }
-            (self.current_url, self.redirects) = (current_url, self.redirects + 1);
-            self.input.clear();
-            return Some(self.connect());
-        }
-        if self.method != "HEAD" && !matches!(code, 100..200 | 204 | 304) {
-            // A malformed chunk ends the body. Without a usable length, the body ends with the connection.
-            let is_complete = match response.take_body(&mut rest, RESPONSE_MAX) {
-                Ok(body) => body == BodyStatus::Complete,
-                Err(_) => response.is_chunked(),
-            };
-            if !is_complete && !is_eof {
-                return None;
-            }
+            self.current_url = url;
+            self.redirects += 1;
+            return self.connect();
         }
         let status = match code {
             200..300 => PASSING,
             429 => "warning",
             _ => CRITICAL,
         };
-        let (reason, body) = (response.reason, response.body);
-        let output = format!("HTTP {} {}: {code} {reason} Output: {}", self.method, self.url, tail(&body));
-        Some(Step::Done(status, output))
+        Step::Done(status, format!("HTTP {} {}: {code} {reason} Output: {}", self.method, self.url, tail(body)))
     }
 
     fn fail(&self, error: &str) -> Step {
@@ -184,13 +166,9 @@ impl ProbeProtocol for HttpProbe {
                     self.fail(&format!("unsupported protocol scheme {scheme:?}"))
                 }
             },
-            Event::Connected => Step::Send(self.request()),
-            Event::Received(bytes) => {
-                self.input.extend_from_slice(bytes);
-                self.evaluate(false).unwrap_or(Step::Receive)
-            }
-            Event::Closed if self.input.is_empty() => self.fail("EOF"),
-            Event::Closed => self.evaluate(true).unwrap_or(Step::Receive),
+            Event::Connected => Step::Http(self.request()),
+            Event::Response(response) => self.on_response(response),
+            Event::Closed => self.fail("EOF"),
             Event::Failed { reason: error, .. } => self.fail(&error),
             _ => self.fail("context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
         }
@@ -221,21 +199,22 @@ mod tests {
         (target.host, target.port, target.tls.is_some())
     }
 
+    fn redirect(location: &str) -> Event<'_> {
+        Event::Response(HttpResponse { status: 302, location: Some(location), ..HttpResponse::default() })
+    }
+
     #[test]
-    fn a_response_is_evaluated_once_it_is_complete() {
-        let mut probe = http("http://a/x?y=1");
+    fn the_status_code_decides_the_result() {
+        let mut probe = http("http://a/x?y=<1>");
         assert_eq!(connect_target(probe.on_event(Event::Started)), ("a".into(), 80, false));
-        let Step::Send(request) = probe.on_event(Event::Connected) else { panic!() };
-        assert!(request.starts_with(b"GET /x?y=1 HTTP/1.1\r\nHost: a\r\nUser-Agent: Consul Health Check\r\n"));
-        let response = b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 4\r\n\r\n";
-        assert!(matches!(probe.on_event(Event::Received(response)), Step::Receive));
-        let Step::Done(status, output) = probe.on_event(Event::Received(b"slow")) else { panic!() };
-        assert_eq!((status, &output[..]), ("warning", "HTTP GET http://a/x?y=1: 429 Too Many Requests Output: slow"));
-        let mut probe = http("http://a:81");
-        probe.on_event(Event::Started);
-        assert!(matches!(probe.on_event(Event::Received(b"HTTP/1.0 200 OK\r\n\r\nby")), Step::Receive));
-        let Step::Done(status, output) = probe.on_event(Event::Closed) else { panic!() };
-        assert!(status == "passing" && output.ends_with("Output: by"), "{output}");
+        let Step::Http(request) = probe.on_event(Event::Connected) else { panic!() };
+        assert_eq!([request.method, request.host, request.target], ["GET", "a", "/x?y=%3C1%3E"]);
+        assert!(request.headers.contains(&("User-Agent".into(), "Consul Health Check".into())));
+        for (code, expected) in [(204, "passing"), (429, "warning"), (500, "critical")] {
+            let response = HttpResponse { status: code, reason: "Reason", location: None, body: b"text" };
+            let Step::Done(status, output) = probe.on_event(Event::Response(response)) else { panic!() };
+            assert_eq!((status, output), (expected, format!("HTTP GET http://a/x?y=<1>: {code} Reason Output: text")));
+        }
     }
 
     #[test]
@@ -252,12 +231,12 @@ mod tests {
     fn redirects_are_followed_up_to_a_limit() {
         let mut probe = HttpProbe { host_override: Some("10.0.0.7".into()), ..http("http://localhost/a/b") };
         assert_eq!(connect_target(probe.on_event(Event::Started)).0, "10.0.0.7");
-        let response = b"HTTP/1.1 302 Found\r\nLocation: https://localhost:9/c\r\n\r\n";
-        assert_eq!(connect_target(probe.on_event(Event::Received(response))), ("localhost".into(), 9, true));
+        let location = "https://localhost:9/c";
+        assert_eq!(connect_target(probe.on_event(redirect(location))), ("localhost".into(), 9, true));
         for _ in 1..10 {
-            connect_target(probe.on_event(Event::Received(b"HTTP/1.1 302 Found\r\nLocation: d\r\n\r\n")));
+            connect_target(probe.on_event(redirect("d")));
         }
-        let Step::Done(status, output) = probe.on_event(Event::Received(response)) else { panic!() };
+        let Step::Done(status, output) = probe.on_event(redirect(location)) else { panic!() };
         assert_eq!(status, "critical");
         assert_eq!(output, "Get \"http://localhost/a/b\": stopped after 10 redirects");
     }

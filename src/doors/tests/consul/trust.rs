@@ -88,10 +88,17 @@ fn a_request_from_a_health_check_is_not_local() {
             "Header": headers, "Interval": "1s",
         });
         assert_eq!(call(&mut world, remote, "", REGISTER, &check.to_string()).0, 200);
-        let Step::Send(request) = wait_for_probes(&mut world, remote, 2)[0].protocol.on_event(Event::Connected) else {
+        let Step::Http(request) = wait_for_probes(&mut world, remote, 2)[0].protocol.on_event(Event::Connected) else {
             panic!()
         };
-        world.send_bytes(local, &request);
+        let headers: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let head = format!(
+            "{} {} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n",
+            request.method,
+            request.target,
+            request.body.len()
+        );
+        world.send_bytes(local, &[head.as_bytes(), &request.body].concat());
         assert!(wait_for_probes(&mut world, remote, 2).iter().all(|probe| !probe.policy.allows_all), "{headers}");
     }
 }

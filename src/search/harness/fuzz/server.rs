@@ -139,6 +139,12 @@ impl Server {
                 }
                 (_, 3) => probe::Event::Failed { reason: "refused".into(), is_reachable: response.is_empty() },
                 (Step::Connect(_), _) => probe::Event::Connected,
+                (Step::Http(_), code) => probe::Event::Response(probe::HttpResponse {
+                    status: [200, 302, 307][usize::from(code)],
+                    reason: "",
+                    location: str::from_utf8(response).ok(),
+                    body: response,
+                }),
                 (Step::Exec(_), code) => probe::Event::Exited(Some(code.into()), response),
                 (_, 2) => parts.next().map_or(probe::Event::TimedOut, probe::Event::Received),
                 _ => parts.next().map_or(probe::Event::Closed, probe::Event::Received),

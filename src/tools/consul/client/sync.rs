@@ -134,3 +134,57 @@ fn send(agent: &Agent, calls: Vec<Call>) -> Option<()> {
     }
     result
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::sync::mpsc;
+
+    use quorate_base::Nanos;
+    use quorate_doors::consul::local::{Change, Registry};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Runs an HTTP check of `url`, and returns its status and output.
+    fn run_check(url: &str, allows_loopback: bool) -> (&'static str, String) {
+        let check = json!({ "Name": "c", "HTTP": url, "Interval": "1s", "Timeout": "30s" }).to_string();
+        let mut registry = Registry::default();
+        registry.apply(Change::parse("/v1/agent/check/register", "", check.as_bytes()).unwrap().unwrap(), "", true);
+        let (sender, result) = mpsc::channel();
+        let on_done = move |_, status, output| _ = sender.send((status, output));
+        let mut probes =
+            [0, 2_000_000_000].into_iter().flat_map(|now| registry.due_probes(Nanos(now), on_done.clone()));
+        let mut probe = probes.next().unwrap();
+        probe.policy.allows_all = allows_loopback;
+        runtime::probe(probe);
+        result.recv().unwrap()
+    }
+
+    #[test]
+    fn an_http_check_follows_redirects_and_obeys_its_address_policy() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://localhost:{}/old", listener.local_addr().unwrap().port());
+        let (status, output) = run_check(&url, false);
+        assert!(status == "critical" && output.contains("may not connect to this address"), "{output}");
+
+        let responses = ["302 Found\r\nLocation: /new\r\n\r\n", "200 OK\r\nContent-Length: 99\r\n\r\ncut short"];
+        let target = std::thread::spawn(move || {
+            responses.map(|response| {
+                let (mut client, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&client).lines().map(Result::unwrap);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                write!(client, "HTTP/1.1 {response}").unwrap();
+                head
+            })
+        });
+        assert_eq!(run_check(&url, true), ("passing", format!("HTTP GET {url}: 200 OK Output: cut short")));
+        for (head, path) in target.join().unwrap().iter().zip(["/old", "/new"]) {
+            assert!(
+                head[0] == format!("GET {path} HTTP/1.1") && head.contains(&"x-quorate-check: 1".into()),
+                "{head:?}"
+            );
+        }
+    }
+}
