@@ -18,5 +18,5 @@ pub(crate) mod restore;
 mod save;
 
 pub use import::Importer;
-pub use read::ArchiveReader;
+pub use read::{ArchiveError, ArchiveReader};
 pub use save::save;

@@ -9,7 +9,7 @@ use quorate_realms::catalog::{SERVER_SERVICE, State};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
-use crate::error::ApiError;
+use crate::error::{ApiError, decode_error};
 use crate::json::{ObjectWriter, put_list};
 use crate::lists::ListSource;
 use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
@@ -151,8 +151,7 @@ pub fn update(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult 
 
 /// Appends the operation that updates a node's coordinate.
 pub fn put_coordinate(object: &Map<String, Value>, ops: &mut Ops) -> Result<(), ApiError> {
-    let node =
-        schema::text(object, "Node").map_err(|error| ApiError::new(400, format!("Request decode failed: {error}")))?;
+    let node = schema::text(object, "Node").map_err(decode_error)?;
     let point = schema::get(object, "Coord").as_object().and_then(Point::parse);
     let point = point.ok_or_else(|| ApiError::new(500, "incompatible coordinate"))?;
     let mut body = br#""Segment":"","Coord":"#.to_vec();

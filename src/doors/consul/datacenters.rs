@@ -59,22 +59,31 @@ impl Default for Datacenters {
     }
 }
 
+/// A setting that names a datacenter or a server in an invalid way.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error("{0:?} is not a name of letters, digits, - and _")]
+    Name(String),
+    #[error("{0:?} is neither HOST nor HOST:PORT")]
+    Address(String),
+    #[error("{0:?} is not NAME=HOST:PORT")]
+    Entry(String),
+}
+
 /// Validates a datacenter's name, and returns it in lower case.
-pub fn parse_name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, ParseError> {
     let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    is_valid
-        .then(|| text.to_ascii_lowercase())
-        .ok_or_else(|| format!("{text:?} is not a name of letters, digits, - and _"))
+    is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| ParseError::Name(text.into()))
 }
 
 /// Splits `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
-pub fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), String> {
+pub fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), ParseError> {
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port.parse().ok()),
         _ => (text, Some(default_port)),
     };
     let port = port.filter(|_| !host.is_empty() && !host.contains([' ', '/', '=']));
-    Ok((host.trim_matches(['[', ']']).into(), port.ok_or_else(|| format!("{text:?} is neither HOST nor HOST:PORT"))?))
+    Ok((host.trim_matches(['[', ']']).into(), port.ok_or_else(|| ParseError::Address(text.into()))?))
 }
 
 /// A request for one datacenter.
@@ -125,12 +134,11 @@ impl CallHandle {
 impl Datacenters {
     /// Parses the list of datacenters. `entries` has one `NAME=ADDRESS` for each server. Entries for the local datacenter are
     /// ignored, so that all datacenters can share one list.
-    pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, String> {
+    pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, ParseError> {
         let (local_name, mut remotes) =
             (parse_name(local_name.unwrap_or(DEFAULT_NAME))?, Vec::<RemoteDatacenter>::new());
         for entry in entries {
-            let (datacenter, address) =
-                entry.split_once('=').ok_or_else(|| format!("{entry:?} is not NAME=HOST:PORT"))?;
+            let (datacenter, address) = entry.split_once('=').ok_or_else(|| ParseError::Entry(entry.clone()))?;
             let (name, https_address) = (parse_name(datacenter)?, address.strip_prefix("https://"));
             let (host, port) = match https_address {
                 Some(address) => host_and_port(address, 8501)?,

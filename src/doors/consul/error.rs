@@ -1,6 +1,7 @@
 //! Error responses: an HTTP status and a plain text message.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
 use quorate_wire::http1;
 
@@ -85,10 +86,11 @@ pub fn put_api_headers(acl_mode: AclMode, out: &mut Vec<u8>) {
 }
 
 /// Creates an error with status 500, which Consul also uses for most validation errors.
-pub fn server_error(message: impl Into<String>) -> ApiError {
-    ApiError::new(500, message.into())
+pub fn server_error(message: impl Display) -> ApiError {
+    ApiError::new(500, message.to_string())
 }
 
-pub fn decode_error(message: String) -> ApiError {
+/// Creates the error with status 400 for a request body that does not match its schema.
+pub fn decode_error(message: impl Display) -> ApiError {
     ApiError::new(400, format!("Request decode failed: {message}"))
 }

@@ -9,7 +9,7 @@ use quorate_realms::catalog::{State, format_uuid};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
-use crate::error::ApiError;
+use crate::error::{ApiError, decode_error};
 use crate::execute::execute;
 use crate::json::ObjectWriter;
 use crate::lists::ListSource;
@@ -120,10 +120,9 @@ fn put(
 
 /// Validates a query's definition and appends the operation that stores it.
 pub fn put_definition(object: &Map<String, Value>, verb: Verb, id: &Id, ops: &mut Ops) -> Result<(), ApiError> {
-    let invalid = |error: String| ApiError::new(400, format!("Request decode failed: {error}"));
-    let text = |name| schema::text(object, name).map_err(invalid);
+    let text = |name| schema::text(object, name).map_err(decode_error);
     let (name, session) = (text("Name")?, text("Session")?);
-    let body = schema::normalize(schema::QUERY, object).map_err(invalid)?;
+    let body = schema::normalize(schema::QUERY, object).map_err(decode_error)?;
     let mut fields = parse_fields(&body);
     let is_template = fields["Template"]["Type"] != "";
     validate(&fields, name.is_empty() && session.is_empty() && !is_template)

@@ -7,7 +7,7 @@ use quorate_base::{Nanos, parse_duration_or_zero};
 use ring::digest::{Context, SHA256};
 use serde_json::{Map, Value};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, decode_error};
 use crate::json::{ObjectWriter, put_value};
 
 pub struct Field {
@@ -363,15 +363,14 @@ pub fn format_duration(Nanos(nanos): Nanos) -> String {
 
 /// Parses a request body that holds one JSON object.
 pub fn decode(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
-    let decode_error = |error: String| ApiError::new(400, format!("Request decode failed: {error}"));
     if body.trim_ascii().is_empty() {
-        return Err(decode_error("EOF".into()));
+        return Err(decode_error("EOF"));
     }
     match serde_json::from_slice(body) {
         Ok(Value::Object(object)) => Ok(object),
         Ok(Value::Null) => Ok(Map::new()),
-        Ok(_) => Err(decode_error("json: cannot unmarshal it into an object".into())),
-        Err(error) => Err(decode_error(error.to_string())),
+        Ok(_) => Err(decode_error("json: cannot unmarshal it into an object")),
+        Err(error) => Err(decode_error(error)),
     }
 }
 

@@ -58,7 +58,7 @@ impl Args {
     pub(crate) fn datacenters(&self) -> Result<Datacenters, ConfigError> {
         let remotes = self.consul_datacenters.as_deref().unwrap_or_default();
         Datacenters::new(self.consul_datacenter.as_deref(), remotes)
-            .map_err(|error| config_error("consul-datacenters", error))
+            .map_err(|error| config_error("consul-datacenters", error.to_string()))
     }
 }
 

@@ -65,7 +65,6 @@ struct ParsedTxn {
 
 /// Parses the body and appends its valid operations to `ops`.
 fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<ParsedTxn, ApiError> {
-    let parse_error = |error: String| ApiError::new(400, format!("Failed to parse body: {error}"));
     let items: Vec<Value> = match serde_json::from_slice(&request.body) {
         Ok(items) => items,
         Err(_) if request.body.is_empty() => return Err(parse_error("EOF".into())),
@@ -110,14 +109,14 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
 /// only.
 type ParsedOp = Result<Result<(), String>, ApiError>;
 
-fn decode_error(error: String) -> ApiError {
+fn parse_error(error: String) -> ApiError {
     ApiError::new(400, format!("Failed to parse body: {error}"))
 }
 
 fn parse_key_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
-    let key = schema::text(fields, "Key").map_err(decode_error)?;
-    let value = schema::text(fields, "Value").map_err(decode_error)?;
-    let value = STANDARD.decode(value).map_err(|error| decode_error(format!("illegal base64 data: {error}")))?;
+    let key = schema::text(fields, "Key").map_err(parse_error)?;
+    let value = schema::text(fields, "Value").map_err(parse_error)?;
+    let value = STANDARD.decode(value).map_err(|error| parse_error(format!("illegal base64 data: {error}")))?;
     if value.len() > VALUE_MAX {
         let text = format!("Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)", value.len());
         return Err(ApiError::new(413, text));
@@ -125,7 +124,7 @@ fn parse_key_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Parse
     if key.is_empty() && !matches!(verb, Verb::DeleteTree | Verb::GetTree) {
         return Ok(Err("Must provide key".into()));
     }
-    let session = schema::text(fields, "Session").map_err(decode_error)?;
+    let session = schema::text(fields, "Session").map_err(parse_error)?;
     let session_id = parse_uuid(session);
     if session_id.is_none() && !session.is_empty() {
         return Ok(Err(format!("invalid session {session:?}")));
@@ -152,9 +151,9 @@ fn parse_node_op(verb: Verb, fields: &Map<String, Value>, datacenter: &str, ops:
     if schema::text(&node, "Datacenter").is_ok_and(str::is_empty) {
         node.insert("Datacenter".into(), datacenter.into());
     }
-    let text = |name| schema::text(&node, name).map_err(decode_error);
+    let text = |name| schema::text(&node, name).map_err(parse_error);
     let (name, id, address) = (text("Node")?, text("ID")?, text("Address")?);
-    let body = schema::node_body(&node).map_err(decode_error)?;
+    let body = schema::node_body(&node).map_err(parse_error)?;
     ops.push(&Op::Node(verb, Node { modify, name, id, address, body: &body, ..Node::default() }));
     Ok(Ok(()))
 }
@@ -162,7 +161,7 @@ fn parse_node_op(verb: Verb, fields: &Map<String, Value>, datacenter: &str, ops:
 fn parse_service_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
     let (service, modify) = operand(fields, "Service");
     let parts = ServiceParts::parse(&service, "Service")?;
-    let node = schema::text(fields, "Node").map_err(decode_error)?;
+    let node = schema::text(fields, "Node").map_err(parse_error)?;
     let mut record = parts.record();
     record.modify = modify;
     ops.push(&Op::Service(verb, node, record));
@@ -171,7 +170,7 @@ fn parse_service_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> P
 
 fn parse_check_op(verb: Verb, fields: &Map<String, Value>, registrant: Registrant, ops: &mut Ops) -> ParsedOp {
     let (check, modify) = operand(fields, "Check");
-    let node = schema::text(&check, "Node").map_err(decode_error)?;
+    let node = schema::text(&check, "Node").map_err(parse_error)?;
     let parts = CheckParts::parse(&check, registrant)?;
     let mut record = parts.record(&check)?;
     record.modify = modify;

@@ -136,7 +136,7 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     let registry = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
         Err(error) => Err(anyhow!(error)),
-        Ok(bytes) => Registry::load(&bytes, config.allows_scripts).map_err(|error| anyhow!(error)),
+        Ok(bytes) => Registry::load(&bytes, config.allows_scripts).map_err(anyhow::Error::from),
     };
     let mut registry = registry
         .with_context(|| format!("cannot read {}", path.display()))

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::keys::{Listen, default_conns_per_address};
 use quorate_base::parse_duration;
+use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::{LISTENER, TLS_LISTENER, datacenters};
 use quorate_doors::native;
 use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
@@ -339,8 +340,11 @@ impl Settings {
         }
         let consul = &mut args.doors.consul;
         if self.has_acl {
-            consul.consul_acl =
-                Some(self.default_policy.parse().map_err(|error| anyhow!("acl.default_policy: {error}"))?);
+            consul.consul_acl = Some(match &*self.default_policy {
+                "allow" => AclMode::Allow,
+                "deny" => AclMode::Deny,
+                other => bail!("acl.default_policy: {other:?} is neither allow nor deny"),
+            });
         }
         let dns_args = &mut args.doors.consul_dns;
         dns_args.consul_dns = Some(dns);

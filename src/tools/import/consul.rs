@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use quorate_base::Index;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_doors::consul::default_node_name;
@@ -71,10 +71,10 @@ fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)>
         if length == 0 {
             break;
         }
-        reader.feed(&buf[..length]).map_err(|error| anyhow!(error))?;
+        reader.feed(&buf[..length])?;
         reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
     }
-    reader.verify().map_err(|error| anyhow!(error))?;
+    reader.verify()?;
     reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
     Ok((import.finish(reader.importer.last_index), reader.importer))
 }

@@ -38,7 +38,8 @@ fn encode_go_time(ms: u64) -> Vec<u8> {
 fn decode_go_time(bytes: &[u8]) -> Option<u64> {
     let (seconds, rest) = bytes.get(1..)?.split_first_chunk()?;
     let nanos = u32::from_be_bytes(*rest.first_chunk()?);
-    Some(u64::from_be_bytes(*seconds).checked_sub(GO_EPOCH_OFFSET_S)? * 1000 + u64::from(nanos) / 1_000_000)
+    let seconds = u64::from_be_bytes(*seconds).checked_sub(GO_EPOCH_OFFSET_S)?;
+    Some(seconds.saturating_mul(1000).saturating_add(u64::from(nanos) / 1_000_000))
 }
 
 /// Writes an ACL record of any kind in Consul's snapshot format. `key` is its table key: a byte for the kind, then the id.
@@ -116,6 +117,7 @@ mod tests {
         assert_eq!(bytes[..9], [1, 0, 0, 0, 14, 220, 229, 232, 0]);
         assert_eq!((bytes.len(), decode_go_time(&bytes)), (15, Some(1_700_000_000_250)));
         assert_eq!(decode_go_time(&[1, 2]), None);
+        assert_eq!(decode_go_time(&[0x7f; 15]), Some(u64::MAX));
     }
 
     #[test]
@@ -123,9 +125,9 @@ mod tests {
         let policy = serde_json::json!({
             "ID": "11111111-1111-1111-1111-111111111111", "Name": "p", "Rules": "acl = \"write\"", "Datacenters": ["dc2"],
         });
-        let mut record_type = Vec::new();
-        put_json(&mut record_type, &policy);
-        let value = Value::take(&mut &record_type[..]).unwrap().unwrap();
+        let mut bytes = Vec::new();
+        put_json(&mut bytes, &policy);
+        let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
         let [without_rules, with_rules] = ["dc1", "dc2"].map(|datacenter| {
             let mut ops = Ops::without_header();
             import(AclKind::Policy, &value, datacenter, &mut ops).unwrap();

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use flate2::write::GzDecoder;
+use quorate_wire::DecodeError;
 use quorate_wire::msgpack::Value;
 use quorate_wire::tar::{self, BLOCK_BYTES};
 use ring::digest::{Context, SHA256};
@@ -14,6 +15,29 @@ const DECOMPRESS_CHUNK_BYTES: usize = 4 << 10;
 const RECORD_MAX: usize = 16 << 20;
 /// The maximum size of files other than `state.bin`.
 const FILE_MAX: u64 = 1 << 20;
+
+/// Why an archive cannot be restored. The messages begin as Consul's do.
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    #[error("failed to decompress snapshot: {0}")]
+    Gzip(std::io::Error),
+    #[error("failed reading snapshot: {0}")]
+    Tar(DecodeError),
+    #[error("failed to decode a record: {0}")]
+    Record(DecodeError),
+    #[error("failed to read snapshot file: unexpected file {0:?} in snapshot")]
+    UnexpectedFile(String),
+    #[error("failed to read snapshot file: {name} has {size} bytes")]
+    FileTooLarge { name: String, size: u64 },
+    #[error("failed to read snapshot file: {0} is missing")]
+    MissingFile(&'static str),
+    #[error("failed to read snapshot file: its last record is cut off")]
+    TruncatedRecord,
+    #[error("failed to read snapshot file: a record is too long")]
+    RecordTooLarge,
+    #[error("failed checking integrity of snapshot: hash check failed for {0:?}")]
+    Checksum(&'static str),
+}
 
 pub struct ArchiveReader {
     decoder: GzDecoder<Vec<u8>>,
@@ -58,16 +82,16 @@ impl ArchiveReader {
         }
     }
 
-    pub fn feed(&mut self, compressed: &[u8]) -> Result<(), String> {
+    pub fn feed(&mut self, compressed: &[u8]) -> Result<(), ArchiveError> {
         for part in compressed.chunks(DECOMPRESS_CHUNK_BYTES) {
-            self.decoder.write_all(part).map_err(|error| format!("failed to decompress snapshot: {error}"))?;
+            self.decoder.write_all(part).map_err(ArchiveError::Gzip)?;
             self.buffer.append(self.decoder.get_mut());
             self.parse_buffer()?;
         }
         Ok(())
     }
 
-    fn parse_buffer(&mut self) -> Result<(), String> {
+    fn parse_buffer(&mut self) -> Result<(), ArchiveError> {
         let buffer = std::mem::take(&mut self.buffer);
         let mut rest = &buffer[..];
         while !self.has_ended {
@@ -75,7 +99,7 @@ impl ArchiveReader {
                 None => {
                     let Some((header, tail)) = rest.split_first_chunk::<BLOCK_BYTES>() else { break };
                     rest = tail;
-                    match tar::read_header(header).map_err(|error| format!("failed reading snapshot: {error}"))? {
+                    match tar::read_header(header).map_err(ArchiveError::Tar)? {
                         Some((name, size)) => self.begin_file(name, size)?,
                         None => self.has_ended = true,
                     }
@@ -105,23 +129,25 @@ impl ArchiveReader {
         Ok(())
     }
 
-    fn begin_file(&mut self, name: String, size: u64) -> Result<(), String> {
-        if !["meta.json", "state.bin", "SHA256SUMS"].contains(&&*name) {
-            return Err(format!("failed to read snapshot file: unexpected file {name:?} in snapshot"));
+    fn begin_file(&mut self, name: String, size: u64) -> Result<(), ArchiveError> {
+        // Each file may occur only once, or `checksums` could grow without limit.
+        let is_repeated = self.checksums.iter().any(|(other, _)| *other == name);
+        if is_repeated || !["meta.json", "state.bin", "SHA256SUMS"].contains(&&*name) {
+            return Err(ArchiveError::UnexpectedFile(name));
         }
         if size > FILE_MAX && name != "state.bin" {
-            return Err(format!("failed to read snapshot file: {name} has {size} bytes"));
+            return Err(ArchiveError::FileTooLarge { name, size });
         }
         self.hasher = Context::new(&SHA256);
         self.file = Some((name, size, tar::padding(size)));
         Ok(())
     }
 
-    fn end_file(&mut self) -> Result<(), String> {
+    fn end_file(&mut self) -> Result<(), ArchiveError> {
         let checksum = std::mem::replace(&mut self.hasher, Context::new(&SHA256)).finish();
         if let Some((name, ..)) = self.file.take() {
             if name == "state.bin" && !self.record.is_empty() {
-                return Err("failed to read snapshot file: its last record is cut off".into());
+                return Err(ArchiveError::TruncatedRecord);
             }
             self.checksums.push((name, hex::encode(checksum.as_ref())));
         }
@@ -132,7 +158,7 @@ impl ArchiveReader {
         matches!(self.file, Some((_, 0, _)))
     }
 
-    fn parse_records(&mut self) -> Result<(), String> {
+    fn parse_records(&mut self) -> Result<(), ArchiveError> {
         let record = std::mem::take(&mut self.record);
         let mut rest = &record[..];
         loop {
@@ -140,7 +166,7 @@ impl ArchiveReader {
             // The first value is the header with the last index. It has no type byte.
             let kind = if self.has_header { next.split_off_first().copied() } else { Some(u8::MAX) };
             let Some(kind) = kind else { break };
-            let value = Value::take(&mut next).map_err(|error| format!("failed to decode a record: {error}"))?;
+            let value = Value::take(&mut next).map_err(ArchiveError::Record)?;
             let Some(value) = value else { break };
             match std::mem::replace(&mut self.has_header, true) {
                 true => self.importer.import_record(kind, &value),
@@ -149,7 +175,7 @@ impl ArchiveReader {
             rest = next;
         }
         if rest.len() > RECORD_MAX {
-            return Err("failed to read snapshot file: a record is too long".into());
+            return Err(ArchiveError::RecordTooLarge);
         }
         // Doubling the threshold keeps the cost linear for a long record that arrives in many parts.
         (self.record, self.retry_len) = (rest.to_vec(), 2 * rest.len());
@@ -157,19 +183,37 @@ impl ArchiveReader {
     }
 
     /// Verifies the checksums after the last byte has arrived.
-    pub fn verify(&mut self) -> Result<(), String> {
-        self.decoder.try_finish().map_err(|error| format!("failed to decompress snapshot: {error}"))?;
+    pub fn verify(&mut self) -> Result<(), ArchiveError> {
+        self.decoder.try_finish().map_err(ArchiveError::Gzip)?;
         self.buffer.append(self.decoder.get_mut());
         self.parse_buffer()?;
         let expected_checksums = String::from_utf8_lossy(&self.expected_checksums);
         for name in ["meta.json", "state.bin"] {
             let entry = self.checksums.iter().find(|(file_name, _)| file_name == name);
-            let (_, checksum) = entry.ok_or_else(|| format!("failed to read snapshot file: {name} is missing"))?;
+            let (_, checksum) = entry.ok_or(ArchiveError::MissingFile(name))?;
             let expected = expected_checksums.lines().find_map(|line| line.strip_suffix(name)).map(str::trim);
             if expected != Some(&**checksum) {
-                return Err(format!("failed checking integrity of snapshot: hash check failed for {name:?}"));
+                return Err(ArchiveError::Checksum(name));
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::write::GzEncoder;
+
+    use super::*;
+
+    #[test]
+    fn a_repeated_file_is_rejected() {
+        let mut archive = Vec::new();
+        (0..3).for_each(|_| tar::put_header(&mut archive, "meta.json", 0));
+        let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&archive).unwrap();
+        let mut reader = ArchiveReader::new(Importer::new("dc1", Vec::new(), false, false));
+        let result = reader.feed(&encoder.finish().unwrap()).and_then(|()| reader.verify());
+        assert!(matches!(result, Err(ArchiveError::UnexpectedFile(_))), "{result:?}");
     }
 }

@@ -8,6 +8,7 @@ use quorate_wire::chunks::{Chunk, take_chunk};
 use super::import::Importer;
 use super::read::ArchiveReader;
 use crate::context::Context;
+use crate::error::{ApiError, server_error};
 use crate::host::default_node_name;
 use crate::request::Request;
 use quorate_realms::catalog::acl::LOGIN_LEVEL;
@@ -85,7 +86,7 @@ impl Restore {
         (self.slice_count > 0).then_some(self.id)
     }
 
-    pub fn next_step(&mut self, rest: &mut &[u8]) -> Result<RestoreStep, String> {
+    pub fn next_step(&mut self, rest: &mut &[u8]) -> Result<RestoreStep, ApiError> {
         loop {
             if let Some(ops) = self.reader.importer.take_chunk(if self.is_complete { 1 } else { SLICE_BYTES }) {
                 return Ok(RestoreStep::Stage(ops));
@@ -99,20 +100,20 @@ impl Restore {
                 Some(remaining) => {
                     let (part, tail) = rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining as usize));
                     (*remaining, *rest) = (*remaining - part.len() as u64, tail);
-                    self.reader.feed(part)?;
+                    self.reader.feed(part).map_err(server_error)?;
                 }
                 None => match take_chunk(rest, CHUNK_MAX) {
                     Ok(Chunk::Incomplete(_)) => return Ok(RestoreStep::NeedInput),
-                    Ok(Chunk::Bytes(part)) => self.reader.feed(part)?,
+                    Ok(Chunk::Bytes(part)) => self.reader.feed(part).map_err(server_error)?,
                     Ok(Chunk::Last) => self.finish()?,
-                    Err(error) => return Err(error.to_string()),
+                    Err(error) => return Err(server_error(error)),
                 },
             }
         }
     }
 
-    fn finish(&mut self) -> Result<(), String> {
+    fn finish(&mut self) -> Result<(), ApiError> {
         self.is_complete = true;
-        self.reader.verify()
+        self.reader.verify().map_err(server_error)
     }
 }

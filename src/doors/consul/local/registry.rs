@@ -82,9 +82,8 @@ fn index_by_id(listing: &Value) -> BTreeMap<String, &Value> {
 
 impl Registry {
     /// Deserializes the output of `save`. Drops script checks unless `allows_scripts` is set.
-    pub fn load(bytes: &[u8], allows_scripts: bool) -> Result<Registry, String> {
-        let mut registry: Registry =
-            serde_json::from_slice(&without_deep_values(bytes)).map_err(|error| error.to_string())?;
+    pub fn load(bytes: &[u8], allows_scripts: bool) -> serde_json::Result<Registry> {
+        let mut registry: Registry = serde_json::from_slice(&without_deep_values(bytes))?;
         registry.checks.retain(|_, check| allows_scripts || !is_script(&check.body));
         Ok(registry)
     }

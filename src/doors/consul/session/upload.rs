@@ -65,7 +65,7 @@ impl Session {
             }
             Err(error) => {
                 self.should_close = true; // The rest of the body will not be read.
-                self.abort_upload(cx, &restore, ApiError::new(500, error));
+                self.abort_upload(cx, &restore, error);
                 return Some(StopReason::SessionBusy);
             }
         };

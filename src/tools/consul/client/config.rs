@@ -108,8 +108,7 @@ impl AgentConfig {
             name,
             id: settings.id.clone(),
             address: address.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()).unwrap_or_default(),
-            datacenter: datacenters::parse_name(&settings.datacenter)
-                .map_err(|error| anyhow!("datacenter: {error}"))?,
+            datacenter: datacenters::parse_name(&settings.datacenter).context("datacenter")?,
             http,
             dns: settings.listen_address(&settings.dns_addr, settings.dns_port)?.address(),
             recursors: settings.recursors.iter().map(parse_recursor).collect::<Result<_, _>>()?,

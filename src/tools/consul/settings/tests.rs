@@ -108,6 +108,7 @@ fn invalid_settings_are_rejected_with_a_hint() {
         ),
         (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "enable it"),
         (&["-dev", "-colour=red"], "", "-help"),
+        (&["-dev"], "acl { enabled = true, default_policy = \"off\" }", "neither allow nor deny"),
     ] {
         let error = build_plan(flags, file).map(|plan| plan.endpoint).map_err(message).unwrap_err();
         assert!(error.contains(remedy), "{flags:?} {file}: {error}");
