@@ -166,6 +166,8 @@ pub struct Order {
     /// The time of the next periodic check of timeouts and disk space.
     next_check_at: Nanos,
     halt_reason: Option<String>,
+    /// Whether damaged data caused the halt, so that a restart would not help.
+    is_data_damaged: bool,
     shutdown: Option<Shutdown>,
 }
 
@@ -202,6 +204,7 @@ impl Order {
             log_throttle: Throttle::default(),
             next_check_at: Nanos(0),
             halt_reason: None,
+            is_data_damaged: false,
             shutdown: None,
             replica,
         };
@@ -226,6 +229,10 @@ impl Order {
 
     pub fn halt_reason(&self) -> Option<&str> {
         self.halt_reason.as_deref()
+    }
+
+    pub fn is_data_damaged(&self) -> bool {
+        self.is_data_damaged
     }
 
     /// The shared statistics through which the runtime reports disk space.

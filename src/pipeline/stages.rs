@@ -214,6 +214,11 @@ impl LoopStages {
         self.order.as_ref().and_then(Order::halt_reason)
     }
 
+    /// Whether damaged data caused that halt.
+    pub fn is_data_damaged(&self) -> bool {
+        self.order.as_ref().is_some_and(Order::is_data_damaged)
+    }
+
     fn stages(&mut self) -> Stages<'_> {
         Stages {
             edge: self.edge.as_mut(),

@@ -31,7 +31,8 @@ use std::cell::RefCell;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use connections::ConnectionLister;
@@ -40,7 +41,6 @@ pub use latencies::{LatencySource, LatencyTrackers};
 pub use node_client::NodeClient;
 pub use peer_client::PeerClient;
 pub use peer_requests::Mailbox;
-use quorate_base::{Identity, Permission, Permissions};
 use quorate_doors::Servers;
 use quorate_observe::MetricsWriter;
 pub use routes::{ENDPOINTS, Endpoint};
@@ -49,6 +49,7 @@ use stream::Stream;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
+use crate::config::SharedPermissions;
 use crate::keys::KeyRing;
 use crate::reload::ReloadErrors;
 use crate::waker::LoopWaker;
@@ -58,32 +59,6 @@ pub type MetricsSource = Box<dyn Fn(&mut MetricsWriter) + Send>;
 
 /// The interval at which the number of suppressed rejection messages is logged.
 const SUPPRESSED_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The currently configured permissions, which a reload can replace.
-#[derive(Clone)]
-pub struct SharedPermissions(Arc<Mutex<Permissions>>);
-
-impl SharedPermissions {
-    pub fn new(permissions: Permissions) -> SharedPermissions {
-        SharedPermissions(Arc::new(Mutex::new(permissions)))
-    }
-
-    pub fn replace(&self, permissions: Permissions) {
-        *self.0.lock().expect("the lock is not poisoned") = permissions;
-    }
-
-    pub fn is_allowed(&self, identity: Option<&Identity>, permission: Permission) -> bool {
-        self.0.lock().expect("the lock is not poisoned").allows(identity, permission)
-    }
-
-    fn is_token_based(&self) -> bool {
-        self.0.lock().expect("the lock is not poisoned").is_by_token()
-    }
-
-    fn can_dashboard_write(&self, configured: Option<bool>) -> bool {
-        self.0.lock().expect("the lock is not poisoned").allows_dashboard_writes(configured)
-    }
-}
 
 /// The admin port's access to the rest of the node.
 pub struct Backend {
@@ -100,7 +75,7 @@ pub struct Backend {
     pub permissions: SharedPermissions,
     pub token: token::Token,
     /// The files whose current content failed to reload.
-    pub rejected_files: ReloadErrors,
+    pub reload_errors: ReloadErrors,
     /// The setting for whether the dashboard may make changes. See `Permissions::allows_dashboard_writes`.
     pub dashboard_writes: Option<bool>,
     pub admin_address: Option<SocketAddr>,
@@ -115,6 +90,8 @@ pub struct Backend {
     pub notify_ready: bool,
     /// Whether the process exits once this node has been removed from the cluster.
     pub exit_on_removal: bool,
+    /// Set when the admin thread stops the process for that reason.
+    pub is_removed: Arc<AtomicBool>,
 }
 
 /// Starts the admin thread, which runs until the process exits. Without a listener, it runs only background tasks such as the
@@ -165,9 +142,9 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
 mod tests {
     use std::io::{Read, Write};
     use std::net::TcpStream;
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::Ordering;
 
-    use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Role};
+    use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Permissions, Role};
     use quorate_pipeline::channel::channel;
     use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
     use quorate_pipeline::peer::AdminQuery;
@@ -217,7 +194,7 @@ mod tests {
             tls,
             permissions,
             dashboard_writes,
-            rejected_files: rejected,
+            reload_errors: rejected,
             admin_address,
             trackers,
             peer_client,
@@ -226,6 +203,7 @@ mod tests {
             mover: None,
             notify_ready,
             exit_on_removal,
+            is_removed: Arc::default(),
         };
         start(Some(listener), backend).unwrap();
 

@@ -2,12 +2,14 @@
 //! This module reads no files.
 
 mod certificates;
+mod permissions;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 pub use certificates::{ClientAuth, HostTls};
 use clap::Args as _;
+pub use permissions::SharedPermissions;
 use quorate_base::keys;
 use quorate_base::keys::config_error;
 pub use quorate_base::keys::{ConfigError, Listen, Size};
@@ -127,6 +129,10 @@ keys! {
         /// 0.2.1. It never lowers the level [default: the level rises once all members support it]
         #[arg(value_name = "LEVEL")]
         pub hold_feature_level: u16,
+        /// Exit with status 4 when this node has been removed from the cluster [default: keep running, and report the removal in
+        /// the status]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub exit_on_removal: bool,
         /// The source system for `quorate move`: etcd. Give every node the same --move-* flags, because each node connects to the
         /// source.
         #[arg(value_name = "SYSTEM")]
@@ -175,7 +181,7 @@ pub struct Config {
     pub doors: doors::Configs,
     /// The address of the admin port, or `None` if it is disabled.
     pub admin: Option<SocketAddr>,
-    pub permissions: Permissions,
+    pub permissions: SharedPermissions,
     /// Whether the dashboard may make changes. If `None`, this is derived from `permissions`.
     pub admin_write: Option<bool>,
     /// The TLS settings, or `None` if TLS is disabled.
@@ -383,7 +389,7 @@ impl Args {
             doors,
             admin: Some(admin),
             admin_write: self.admin_write,
-            permissions,
+            permissions: SharedPermissions::new(permissions),
             tls,
             host_tls: None,
             loops: layout::layout(cores, online_cores, self.pin.unwrap_or_default()),
@@ -399,7 +405,7 @@ impl Args {
             election_timeout: Nanos::from_millis(election_timeout),
             lease_reads: self.lease_reads.unwrap_or(false),
             hold_feature_level: self.hold_feature_level,
-            exit_on_removal: false,
+            exit_on_removal: self.exit_on_removal.unwrap_or(false),
             move_config: self.move_config()?,
             log: log.parse().map_err(|_| {
                 config_error("log", format!("no level {log:?}; one of error, warn, info, debug, trace"))

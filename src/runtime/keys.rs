@@ -126,7 +126,7 @@ impl KeyRing {
         let options = host_tls.chain(config.tls.iter().map(|(options, _)| options));
         let files = options.flat_map(|options| options.files().map(Path::to_owned)).collect();
         let (key_ring, config) = (self.clone(), config.clone());
-        Reloader::new(files, move || key_ring.reload(&config).map_err(|error| error.to_string()))
+        Reloader::new(files, move || key_ring.reload(&config))
     }
 
     fn reload(&self, config: &Config) -> Result<(), TlsError> {

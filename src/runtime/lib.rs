@@ -18,6 +18,7 @@ mod datagrams;
 mod dir;
 pub mod disk_space;
 mod event_loop;
+mod exit;
 mod file_worker;
 #[cfg(feature = "glommio")]
 mod glommio;
@@ -48,6 +49,7 @@ use std::io;
 pub use blocking_disk::FileDisk;
 pub use clock::{now, wall_ms};
 pub use dir::{DataDir, DirError};
+pub use exit::{ExitStatus, LoopError, ServeError};
 pub use import::import;
 pub use kernel::optional_features as ring_extras;
 pub use memory::{check_heap_growth, start_prefault_thread, tunables_env, use_huge_pages};
@@ -55,12 +57,10 @@ pub use peer_query::{QueryTarget, query_peer};
 pub use probes::start as probe;
 use quorate_pipeline::stage_group::StageGroup;
 pub use reload::Reloader;
-pub use serve::{
-    PermissionsSource, data_dir_owner, format, format_from_snapshot, random, random_cluster_id, serve, serve_with,
-};
+pub use serve::{data_dir_owner, format, format_from_snapshot, random, random_cluster_id, serve};
 pub use setup::LoopSetup;
 pub use start::{StartError, door_name, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
-pub use threads::{LoopThreads, block_signals};
+pub use threads::block_signals;
 pub use waker::LoopWaker;
 
 use crate::config::Runtime;

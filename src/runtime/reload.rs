@@ -1,6 +1,7 @@
 //! Reloads certificates, keys, revocation lists and the configuration when their files change or on SIGHUP. An invalid file is
 //! reported and has no effect.
 
+use std::fmt::Display;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -15,8 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A set of files that are read again when they have changed.
 pub struct Reloader {
     files: Vec<PathBuf>,
-    /// Reads the files and applies their content.
-    reload: Box<dyn FnMut() -> Result<(), String> + Send>,
+    /// Reads the files and applies their content. Returns the error message if that fails.
+    reload: Box<dyn FnMut() -> Option<String> + Send>,
     last_seen: Vec<FileStamp>,
     applied: Vec<FileStamp>,
     last_error: Option<String>,
@@ -42,7 +43,11 @@ impl ReloadErrors {
 
 impl Reloader {
     /// Creates a reloader that calls `reload` when `files` change. The caller must have just loaded them.
-    pub fn new(files: Vec<PathBuf>, reload: impl FnMut() -> Result<(), String> + Send + 'static) -> Reloader {
+    pub fn new<E: Display>(
+        files: Vec<PathBuf>,
+        mut reload: impl FnMut() -> Result<(), E> + Send + 'static,
+    ) -> Reloader {
+        let reload = move || reload().err().map(|error| error.to_string());
         let stamps: Vec<FileStamp> = files.iter().map(file_stamp).collect();
         Reloader { files, reload: Box::new(reload), last_seen: stamps.clone(), applied: stamps, last_error: None }
     }
@@ -54,15 +59,15 @@ impl Reloader {
         if !is_forced && (!is_stable || stamps == self.applied) {
             return;
         }
-        match (self.reload)() {
-            Ok(()) => (self.applied, self.last_error) = (stamps, None),
-            Err(error) => {
-                if is_forced || self.last_error.as_ref() != Some(&error) {
-                    tracing::error!("{error}. The files that were read before stay in force");
-                }
-                self.last_error = Some(error);
+        let error = (self.reload)();
+        match &error {
+            None => self.applied = stamps,
+            Some(message) if is_forced || self.last_error != error => {
+                tracing::error!("{message}. The files that were read before stay in force");
             }
+            Some(_) => {}
         }
+        self.last_error = error;
     }
 }
 
@@ -75,7 +80,7 @@ pub fn request() {
 pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
     let errors = ReloadErrors::default();
     let shared_errors = errors.clone();
-    std::thread::Builder::new().name("files".into()).spawn(move || {
+    threads::spawn("reload", move || {
         loop {
             let is_forced = threads::wait_for_sighup(POLL_INTERVAL);
             if is_forced && reloaders.is_empty() {
@@ -102,7 +107,7 @@ mod tests {
         let loaded = Arc::new(Mutex::new("first".to_owned()));
         let (path, target) = (file.clone(), loaded.clone());
         let mut reloader = Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
-            text if text == "bad" => Err("it is bad".into()),
+            text if text == "bad" => Err("it is bad"),
             text => {
                 *target.lock().unwrap() = text;
                 Ok(())

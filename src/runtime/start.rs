@@ -70,8 +70,6 @@ pub enum StartError {
     Tls(#[from] tls::TlsError),
     #[error("cannot start a thread: {0}; see the limits of this user with `ulimit -u`")]
     Thread(io::Error),
-    #[error("{0}")]
-    LoopFailed(String),
 }
 
 /// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops divide 1 MiB among
@@ -162,30 +160,28 @@ pub fn load_secrets(config: &Config) -> Result<Option<Secrets>, StartError> {
 /// Returns a `Reloader` that replaces the secrets when their file changes.
 pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> {
     let (path, secrets) = (config.peer_secret.as_ref()?.0.clone(), secrets.clone());
-    Some(Reloader::new(vec![path.clone()], move || {
-        let count = read_secrets(&path, |text| secrets.replace(text)).map_err(|error| error.to_string())?;
+    Some(Reloader::new(vec![path.clone()], move || -> Result<(), StartError> {
+        let count = read_secrets(&path, |text| secrets.replace(text))?;
         tracing::info!("read again: {}, {count} secret(s) between members", path.display());
         Ok(())
     }))
 }
 
-fn read_secrets<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, StartError> {
-    let text = std::fs::read(path).map_err(|reason| format!("cannot be read: {reason}"));
-    let file = || path.display().to_string();
-    text.and_then(|text| parse(&text)).map_err(|reason| StartError::Secret { file: file(), reason })
+fn read_secrets<T, E: ToString>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, StartError> {
+    let invalid = |reason| StartError::Secret { file: path.display().to_string(), reason };
+    let text = std::fs::read(path).map_err(|error| invalid(format!("cannot be read: {error}")))?;
+    parse(&text).map_err(|error| invalid(error.to_string()))
 }
 
 /// The services that the process provides to doors.
 pub fn host(edge_count: usize) -> Host {
     let read = |file: &Path| std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()));
-    // SAFETY: no pointers.
-    let stop = || _ = unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
     Host {
         edge_count,
         now: clock::now(),
         wall_ms: clock::wall_ms,
         random,
-        stop,
+        stop: crate::threads::request_stop,
         reload: crate::reload::request,
         probe: probes::start,
         read_file: read,

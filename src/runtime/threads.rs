@@ -9,6 +9,7 @@ use quorate_pipeline::layout::LoopSpec;
 use quorate_pipeline::stage_group::StageGroup;
 
 use crate::config::Runtime;
+use crate::exit::{LoopError, ServeError};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
 
@@ -24,13 +25,12 @@ pub struct LoopThreads {
 struct LoopThread {
     name: String,
     waker: Arc<LoopWaker>,
-    thread: JoinHandle<Result<(), String>>,
+    thread: JoinHandle<Result<(), LoopError>>,
 }
 
 impl LoopThreads {
-    /// Creates an empty set of loops. This calls `block_signals`, so it must run before any other thread is started.
+    /// Creates an empty set of loops. The process must have called `block_signals`.
     pub fn new(runtime: Runtime) -> LoopThreads {
-        block_signals();
         LoopThreads { runtime, threads: Vec::new() }
     }
 
@@ -41,7 +41,7 @@ impl LoopThreads {
         spec: &LoopSpec,
         setup: LoopSetup,
         build: impl FnOnce() -> S + Send + 'static,
-        exit_result: impl FnOnce(S) -> Result<(), String> + Send + 'static,
+        exit_result: impl FnOnce(S) -> Result<(), LoopError> + Send + 'static,
     ) -> io::Result<()> {
         let (runtime, core, waker) = (self.runtime, spec.core, setup.waker.clone());
         let body = move || {
@@ -50,19 +50,17 @@ impl LoopThreads {
             }
             crate::budget::count_in_batches();
             let result = super::run(runtime, setup, build());
-            // When one loop ends, all must: `wait` receives this signal like an operator's TERM.
-            // SAFETY: the signal goes to this process.
-            unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
-            result.map_err(|e| format!("the loop's ring failed: {e}")).and_then(exit_result)
+            request_stop(); // When one loop ends, all must.
+            result.map_err(LoopError::Io).and_then(exit_result)
         };
-        let thread = std::thread::Builder::new().name(spec.name.clone()).spawn(body)?;
+        let thread = spawn(&spec.name, body)?;
         self.threads.push(LoopThread { name: spec.name.clone(), waker, thread });
         Ok(())
     }
 
     /// Waits for SIGTERM, SIGINT or the exit of a loop, then stops all loops in the order in which they were started. A SIGINT
     /// during the shutdown exits the process immediately.
-    pub fn wait(self) -> Result<(), String> {
+    pub fn wait(self) -> Result<(), ServeError> {
         let signal = next_signal();
         let exited = self.threads.iter().any(|worker| worker.thread.is_finished());
         tracing::info!("stopping {}", if exited { "because a loop has ended" } else { describe_signal(signal) });
@@ -75,11 +73,21 @@ impl LoopThreads {
         let mut result = Ok(());
         for LoopThread { name, waker, thread } in self.threads {
             waker.stop();
-            let exited = thread.join().unwrap_or_else(|_| Err("it panicked".into()));
-            result = result.and(exited.map_err(|error| format!("loop {name}: {error}")));
+            let exited = thread.join().unwrap_or(Err(LoopError::Panicked));
+            result = result.and(exited.map_err(|error| ServeError::Loop { name, error }));
         }
         result
     }
+}
+
+/// Starts a named thread.
+pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
+    std::thread::Builder::new().name(name.into()).spawn(body)
+}
+
+/// Stops the node as an operator would, by sending SIGTERM to this process.
+pub fn request_stop() {
+    let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
 }
 
 /// Blocks SIGTERM and SIGINT, which `LoopThreads::wait` receives, and SIGHUP, which `wait_for_sighup` receives. Must be called

@@ -103,7 +103,7 @@ impl Order {
                 Effect::Disconnect(id) => self.channels.peer.0.send_or_queue(PeerIn::Disconnect(id)),
                 Effect::Log(message) => tracing::warn!(node = %self.replica.node_id(), "{message}"),
                 Effect::Alarm(reason) => tracing::error!(node = %self.replica.node_id(), "{reason}"),
-                Effect::Halt(reason) => self.halt(reason),
+                Effect::Halt(reason) => self.halt_on_damage(reason),
             }
         }
         self.effects = effects;
@@ -249,11 +249,16 @@ impl Order {
         match self.digests.compare(self.replica.node_id(), from, index, digest) {
             DigestVerdict::Consistent => {}
             DigestVerdict::Mismatch => tracing::error!(%index, "replicas disagree about the state"),
-            DigestVerdict::Outlier(other_count) => self.halt(format!(
+            DigestVerdict::Outlier(other_count) => self.halt_on_damage(format!(
                 "after batch {index} this replica's state differs from that of {other_count} others; it is quarantined. Keep \
                  its data directory for analysis, wipe it and let the node rejoin"
             )),
         }
+    }
+
+    fn halt_on_damage(&mut self, reason: String) {
+        self.is_data_damaged |= self.halt_reason.is_none();
+        self.halt(reason);
     }
 
     pub(super) fn halt(&mut self, reason: String) {

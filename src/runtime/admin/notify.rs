@@ -37,8 +37,7 @@ pub async fn exit_when_removed(server: &Server) {
     time::sleep(SECOND).await;
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
     tracing::warn!("data-dir used by this member must be removed");
-    // SAFETY: `kill` takes no pointers. The signal goes to this process, which stops as if an operator had sent it.
-    unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
+    server.stop_as_removed();
 }
 
 /// Parses a path, or an abstract name after an `@`.

@@ -54,7 +54,7 @@ impl Backend {
 
     pub fn file_status(&self) -> FileStatus {
         let certificates = self.tls.as_ref().map(|tls| tls.current().cert_info.clone()).unwrap_or_default();
-        FileStatus { certificates, reload_errors: self.rejected_files.current() }
+        FileStatus { certificates, reload_errors: self.reload_errors.current() }
     }
 
     /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable members.

@@ -140,6 +140,11 @@ impl Server {
         self.backend.node_client.cached_status().await.is_ok_and(|status| status.removed)
     }
 
+    pub fn stop_as_removed(&self) {
+        self.backend.is_removed.store(true, std::sync::atomic::Ordering::Release);
+        crate::threads::request_stop();
+    }
+
     /// Whether `/readyz` would report this node as ready.
     pub async fn is_ready(&self) -> bool {
         http::readyz(self.backend.node_client.cached_status().await).code == 200
@@ -238,13 +243,12 @@ impl Server {
     }
 
     fn can_dashboard_write(&self) -> bool {
-        self.backend.permissions.can_dashboard_write(self.backend.dashboard_writes)
+        self.backend.permissions.current().allows_dashboard_writes(self.backend.dashboard_writes)
     }
 
     fn is_allowed(&self, client: &Client, permission: Permission) -> bool {
-        let permissions = &self.backend.permissions;
-        client.has_token && permissions.is_token_based()
-            || permissions.is_allowed(client.identity.as_deref(), permission)
+        let permissions = self.backend.permissions.current();
+        client.has_token && permissions.is_by_token() || permissions.allows(client.identity.as_deref(), permission)
     }
 
     /// Routes a request and checks the client's permission. Returns the route, the required permission and the request line for
@@ -273,7 +277,7 @@ impl Server {
             let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
             let log_line =
                 || client.audit_event(&request_line).denial_line(&format!("lacks {}", permission.config_key()));
-            let needs_token = permission != Permission::View && self.backend.permissions.is_token_based();
+            let needs_token = permission != Permission::View && self.backend.permissions.current().is_by_token();
             // Do not log a missing token, because the CLI always tries without the token first.
             if !needs_token || !request.token.is_empty() {
                 self.audit.borrow_mut().log_denial(clock::now(), (route_match.name, subject), client.from, log_line);
@@ -303,7 +307,7 @@ impl Server {
                         "operate": can_write && is_allowed(Permission::Operate),
                         "save": can_write && is_allowed(Permission::ReadAll),
                         "read": is_allowed(Permission::ReadAll),
-                        "needs_token": !client.has_token && self.backend.permissions.is_token_based(),
+                        "needs_token": !client.has_token && self.backend.permissions.current().is_by_token(),
                     });
                     Reply::json(200, status)
                 }

@@ -50,7 +50,8 @@ fn the_example_config_is_valid() {
 
 #[test]
 fn outside_loopback_permissions_must_be_granted_explicitly() {
-    let permissions = |text: &str| Args::from_toml(text).unwrap().check(2).unwrap().permissions;
+    let permissions =
+        |text: &str| Permissions::clone(&Args::from_toml(text).unwrap().check(2).unwrap().permissions.current());
     let no_permissions = Permissions::Granted { view: vec![], operate: vec![], read_all: vec![] };
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
     assert_eq!(permissions(""), Permissions::ByToken { requires_cert: false });
@@ -70,7 +71,7 @@ fn outside_loopback_permissions_must_be_granted_explicitly() {
 fn the_dashboard_is_writable_only_if_permissions_are_configured() {
     let can_write = |text: &str| {
         let config = Args::from_toml(text).unwrap().check(2).unwrap();
-        config.permissions.allows_dashboard_writes(config.admin_write)
+        config.permissions.current().allows_dashboard_writes(config.admin_write)
     };
     assert!(!can_write("") && can_write("admin-write = true"));
     assert!(
