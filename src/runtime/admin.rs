@@ -22,10 +22,10 @@ mod peer_requests;
 mod response_cache;
 mod routes;
 mod server;
-mod stream;
 mod terminate;
 pub mod token;
 mod traces;
+mod transport;
 
 use std::cell::RefCell;
 use std::io;
@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use admission::Admission;
 pub use connections::ConnectionLister;
 pub use findings::EXPIRY_WARNING_MS;
 pub use latencies::{LatencySource, LatencyTrackers};
@@ -45,7 +46,6 @@ use quorate_doors::Servers;
 use quorate_observe::MetricsWriter;
 pub use routes::{ENDPOINTS, Endpoint};
 use server::Server;
-use stream::Stream;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
@@ -104,17 +104,17 @@ pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> 
         listener.map(net::TcpListener::from_std).transpose()?
     };
     let body = move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
-    std::thread::Builder::new().name("admin".into()).spawn(body).map(drop)
+    crate::threads::spawn("admin", body).map(drop)
 }
 
 async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
-    if server.should_notify_ready() {
+    if server.backend.notify_ready {
         let ready_server = server.clone();
-        spawn_local(async move { notify::notify_when_ready(&ready_server).await });
+        spawn_local(async move { notify::notify_when_ready(&ready_server.backend).await });
     }
-    if server.should_exit_on_removal() {
+    if server.backend.exit_on_removal {
         let removal_server = server.clone();
-        spawn_local(async move { notify::exit_when_removed(&removal_server).await });
+        spawn_local(async move { notify::exit_when_removed(&removal_server.backend).await });
     }
     spawn_local(server.clone().run_background());
     let Some(listener) = listener else { return std::future::pending().await };
@@ -125,16 +125,14 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
             log_server.log_suppressed();
         }
     });
+    let admission = Rc::new(Admission::default());
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             time::sleep(Duration::from_millis(100)).await; // For example, too many files are open.
             continue;
         };
-        let server = server.clone();
-        spawn_local(async move {
-            // An error ends the connection, so it cannot be reported to the client.
-            let _ = server.serve_connection(stream, from).await;
-        });
+        let (server, admission) = (server.clone(), admission.clone());
+        spawn_local(async move { transport::serve(server, admission.admit(), stream, from).await });
     }
 }
 
@@ -256,5 +254,11 @@ mod tests {
         stop.store(true, Ordering::Relaxed);
         node.join().unwrap();
         assert!(get(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
+        let with_header = |header: &str| get(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"));
+        assert!(with_header("Content-Length: 9999").starts_with("HTTP/1.1 413 "));
+        assert!(with_header("Transfer-Encoding: chunked").starts_with("HTTP/1.1 400 "));
+        assert!(get(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: ")).starts_with("HTTP/1.1 431 "));
+        let with_body = format!("GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}");
+        assert_eq!(get(address, &with_body).matches("HTTP/1.1 200 ").count(), 2);
     }
 }

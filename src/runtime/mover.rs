@@ -15,7 +15,7 @@ use quorate_base::{Nanos, host_of};
 use quorate_doors::exchange::MoverChannels;
 use quorate_mover::{self as mover, Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 use quorate_pipeline::channel::ChannelWaker;
-use quorate_tls::{self as tls, Socket};
+use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
@@ -46,28 +46,28 @@ pub struct PreparedMover {
 impl MoveConfig {
     /// Builds the TLS configuration for a connection to the source, or returns `None` if TLS is not configured. Reads the files
     /// each time, so that renewed certificates take effect.
-    fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, String> {
+    fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, TlsError> {
         let Some((ca, client_cert)) = &self.tls else { return Ok(None) };
         let client_cert = client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()));
-        let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert).map_err(|error| error.to_string())?);
+        let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert)?);
         config.alpn_protocols = vec![if is_grpc { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         Ok(Some(Arc::new(config)))
     }
 }
 
 /// Reads a file that contains `NAME:PASSWORD`.
-pub fn read_user(file: &Path) -> Result<(String, String), String> {
-    let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+pub fn read_user(file: &Path) -> Result<(String, String), ConfigError> {
+    let invalid = |reason| config_error("move-user", reason);
+    let text = std::fs::read_to_string(file).map_err(|error| invalid(format!("{}: {error}", file.display())))?;
     let user = text.trim_end_matches(['\r', '\n']).split_once(':');
     user.map(|(name, password)| (name.into(), password.into()))
-        .ok_or_else(|| format!("{} must hold NAME:PASSWORD of a user with the role root", file.display()))
+        .ok_or_else(|| invalid(format!("{} must hold NAME:PASSWORD of a user with the role root", file.display())))
 }
 
 impl PreparedMover {
     pub fn new(config: &MoveConfig, edge_count: usize, waker: Arc<LoopWaker>) -> Result<PreparedMover, ConfigError> {
-        config.tls_config(true).map_err(|error| config_error("move-tls-ca", error))?;
-        let user =
-            config.user_file.as_deref().map(read_user).transpose().map_err(|error| config_error("move-user", error))?;
+        config.tls_config(true).map_err(|error| config_error("move-tls-ca", error.to_string()))?;
+        let user = config.user_file.as_deref().map(read_user).transpose()?;
         let wake_fn = |waker: Arc<LoopWaker>| move || waker.wake();
         let (channels, mailbox) =
             (MoverChannels::new(edge_count, wake_fn(waker.clone())), Mailbox::new(wake_fn(waker.clone())));
@@ -127,7 +127,7 @@ struct Link {
     may_have_more: bool,
 }
 
-type DialResult = (LinkId, Result<Socket, String>);
+type DialResult = (LinkId, io::Result<Socket>);
 
 struct Driver {
     mover: Mover,
@@ -145,7 +145,7 @@ impl Driver {
             while let Ok((id, result)) = self.dial_results.1.try_recv() {
                 match (result, self.links.get_mut(&id)) {
                     (Ok(socket), Some(link)) => link.socket = Some(socket),
-                    (Err(error), Some(_)) => self.close_link(id, &error),
+                    (Err(error), Some(_)) => self.close_link(id, &error.to_string()),
                     (_, None) => {}
                 }
             }
@@ -188,7 +188,7 @@ impl Driver {
                     waker.wake();
                 };
                 if let Err(error) = std::thread::Builder::new().name("dial".into()).spawn(dial) {
-                    let _ = self.dial_results.0.send((link, Err(error.to_string())));
+                    let _ = self.dial_results.0.send((link, Err(error)));
                 }
             }
         }
@@ -263,17 +263,14 @@ impl Link {
     }
 }
 
-fn connect(config: &MoveConfig, server: &Endpoint, is_grpc: bool) -> Result<Socket, String> {
-    let tls = if server.is_tls { config.tls_config(is_grpc)? } else { None };
-    let open = || {
-        let mut result = Err(io::Error::other("its name has no address"));
-        for address in server.address.to_socket_addrs()? {
-            result = result.or_else(|_| TcpStream::connect_timeout(&address, DIAL_TIMEOUT));
-        }
-        let stream = result?;
-        stream.set_nodelay(true)?;
-        stream.set_nonblocking(true)?;
-        Socket::new(stream, host_of(&server.address), tls.as_ref())
-    };
-    open().map_err(|error| error.to_string())
+fn connect(config: &MoveConfig, server: &Endpoint, is_grpc: bool) -> io::Result<Socket> {
+    let tls = if server.is_tls { config.tls_config(is_grpc).map_err(io::Error::other)? } else { None };
+    let mut result = Err(io::Error::other("its name has no address"));
+    for address in server.address.to_socket_addrs()? {
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, DIAL_TIMEOUT));
+    }
+    let stream = result?;
+    stream.set_nodelay(true)?;
+    stream.set_nonblocking(true)?;
+    Socket::new(stream, host_of(&server.address), tls.as_ref())
 }

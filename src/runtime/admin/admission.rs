@@ -6,80 +6,152 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::io::{self, ErrorKind};
 use std::rc::Rc;
-use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use tokio::time;
+use tokio::sync::Notify;
+use tokio::time::{self, Instant};
 
 /// The maximum number of connections that are sending a request or receiving a short response.
-const WAITING_MAX: usize = 128;
+const EVICTABLE_MAX: usize = 128;
 
-/// The maximum number of concurrent long requests, such as membership changes, snapshots and listings.
-const LONG_REQUESTS_MAX: usize = 64;
+/// The maximum number of concurrent privileged requests, such as membership changes, snapshots and listings.
+const PRIVILEGED_MAX: usize = 64;
 
-/// The time limit for a connection to send a whole request, including the idle time before it.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for each step of a connection: the handshake, a whole request with the idle time before it, or a part of a
+/// download.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Admission {
-    next_id: Cell<u64>,
-    /// The evictable connections, in order of arrival.
-    waiters: RefCell<BTreeMap<u64, Rc<Waiter>>>,
-    long_requests: Cell<usize>,
+    next_position: Cell<u64>,
+    /// The evictable connections, oldest first.
+    evictable: RefCell<BTreeMap<u64, Rc<Deadline>>>,
+    privileged_count: Cell<usize>,
 }
 
 #[derive(Default)]
-struct Waiter {
-    is_evicted: Cell<bool>,
-    waker: RefCell<Option<Waker>>,
+struct Deadline {
+    /// `None` while the node executes a privileged request.
+    time: Cell<Option<Instant>>,
+    evicted: Notify,
+}
+
+/// One connection's share of the limits. Dropping it releases that share.
+pub struct Permit {
+    admission: Rc<Admission>,
+    deadline: Rc<Deadline>,
+    /// The key in `Admission::evictable`, or `None` for a privileged connection.
+    position: Cell<Option<u64>>,
 }
 
 impl Admission {
-    /// Runs `work` until it completes, times out, or is evicted by a newer connection.
-    pub async fn run_evictable<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let id = self.next_id.get();
-        self.next_id.set(id + 1);
-        let waiter = Rc::new(Waiter::default());
-        let oldest = {
-            let mut waiters = self.waiters.borrow_mut();
-            let oldest = if waiters.len() >= WAITING_MAX { waiters.pop_first() } else { None };
-            waiters.insert(id, waiter.clone());
-            oldest
-        };
-        if let Some((_, oldest)) = oldest {
-            oldest.is_evicted.set(true);
-            oldest.waker.take().into_iter().for_each(Waker::wake);
+    /// Admits a new connection, which is evictable.
+    pub fn admit(self: &Rc<Admission>) -> Permit {
+        let deadline = Rc::new(Deadline::default());
+        let position = Cell::new(Some(self.enqueue(&deadline)));
+        deadline.time.set(Some(Instant::now() + TIMEOUT));
+        Permit { admission: self.clone(), deadline, position }
+    }
+
+    /// Adds a connection as the newest, and returns its position. Evicts the oldest if there are too many.
+    fn enqueue(&self, deadline: &Rc<Deadline>) -> u64 {
+        let mut evictable = self.evictable.borrow_mut();
+        if evictable.len() >= EVICTABLE_MAX
+            && let Some((_, oldest)) = evictable.pop_first()
+        {
+            oldest.time.set(Some(Instant::now()));
+            oldest.evicted.notify_one();
         }
-        let eviction = poll_fn(|cx| {
-            waiter.waker.replace(Some(cx.waker().clone()));
-            if waiter.is_evicted.get() { Poll::Ready(Err(ErrorKind::ConnectionAborted.into())) } else { Poll::Pending }
-        });
-        let result = with_timeout(work.or(eviction)).await;
-        self.waiters.borrow_mut().remove(&id);
-        result
-    }
-
-    /// Acquires a permit for a long request. Returns `None` if the limit has been reached.
-    pub fn try_acquire(&self) -> Option<Permit<'_>> {
-        (self.long_requests.get() < LONG_REQUESTS_MAX).then(|| {
-            self.long_requests.set(self.long_requests.get() + 1);
-            Permit(self)
-        })
+        let position = self.next_position.replace(self.next_position.get() + 1);
+        evictable.insert(position, deadline.clone());
+        position
     }
 }
 
-pub struct Permit<'a>(&'a Admission);
+impl Permit {
+    /// Restarts the timeout, because the connection has completed a step. An evictable connection also becomes the newest.
+    pub fn renew(&self) {
+        if let Some(position) = self.position.get() {
+            self.admission.evictable.borrow_mut().remove(&position);
+            self.position.set(Some(self.admission.enqueue(&self.deadline)));
+        }
+        self.deadline.time.set(Some(Instant::now() + TIMEOUT));
+    }
 
-impl Drop for Permit<'_> {
+    /// Exempts the connection from eviction until it closes, and from the timeout until the next `renew`. Returns false if too
+    /// many connections are privileged.
+    pub fn try_make_privileged(&self) -> bool {
+        let count = &self.admission.privileged_count;
+        if count.get() >= PRIVILEGED_MAX {
+            return false;
+        }
+        if let Some(position) = self.position.take() {
+            self.admission.evictable.borrow_mut().remove(&position);
+            count.set(count.get() + 1);
+        }
+        self.deadline.time.set(None);
+        true
+    }
+
+    pub fn is_privileged(&self) -> bool {
+        self.position.get().is_none()
+    }
+
+    /// Runs `work`. Cancels it and returns `None` if the connection times out or is evicted.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let expiry = async {
+            loop {
+                let now = Instant::now();
+                let deadline = self.deadline.time.get().unwrap_or(now + TIMEOUT);
+                if deadline <= now {
+                    return None;
+                }
+                // Only an eviction moves the deadline to an earlier time, so `renew` does not have to wake this task.
+                let _ = time::timeout_at(deadline, self.deadline.evicted.notified()).await;
+            }
+        };
+        async { Some(work.await) }.or(expiry).await
+    }
+}
+
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.0.long_requests.set(self.0.long_requests.get() - 1);
+        match self.position.get() {
+            Some(position) => drop(self.admission.evictable.borrow_mut().remove(&position)),
+            None => self.admission.privileged_count.set(self.admission.privileged_count.get() - 1),
+        }
     }
 }
 
-pub async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    time::timeout(REQUEST_TIMEOUT, work).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_evicted(permit: &Permit) -> bool {
+        permit.deadline.time.get().is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    #[test]
+    fn a_flood_evicts_the_oldest_connection_but_no_privileged_one() {
+        let admission = Rc::new(Admission::default());
+        let [privileged, renewed, idle] = [(); 3].map(|()| admission.admit());
+        assert!(privileged.try_make_privileged());
+        privileged.renew();
+        renewed.renew();
+        let _flood: Vec<_> = (1..EVICTABLE_MAX).map(|_| admission.admit()).collect();
+        assert_eq!([&privileged, &renewed, &idle].map(is_evicted), [false, false, true]);
+    }
+
+    #[test]
+    fn privileged_connections_are_limited() {
+        let admission = Rc::new(Admission::default());
+        let mut permits: Vec<_> = (0..PRIVILEGED_MAX).map(|_| admission.admit()).collect();
+        assert!(permits.iter().all(Permit::try_make_privileged));
+        let extra = admission.admit();
+        assert!(!extra.try_make_privileged());
+        permits.pop();
+        assert!(extra.try_make_privileged());
+    }
 }

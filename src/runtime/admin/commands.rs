@@ -56,9 +56,7 @@ impl Backend {
 
     /// Executes a request that another node has forwarded. That node has already checked the client's permissions.
     pub async fn execute_forwarded(&self, method: &str, target: &str) -> Value {
-        let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (method, path, query) = (method.into(), path.into(), query.into());
-        let request = Request { method, path, query, ..Request::default() };
+        let request = Request::new(method, target);
         let reply = match routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route) {
             Ok(Route::Command(command)) => match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
                 Ok(response) => http::command_reply(response),

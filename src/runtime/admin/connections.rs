@@ -121,7 +121,7 @@ impl Backend {
     pub async fn connections(&self, sort_key: SortKey) -> Reply {
         let status = match self.node_client.cached_status().await {
             Ok(status) => status,
-            Err(error) => return Reply::error(503, error),
+            Err(error) => return error.into(),
         };
         let peers = status.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));

@@ -3,10 +3,10 @@
 //! The snapshot is encoded from memory while it is sent, so it needs no disk I/O and no quorum. Until the download ends, the node
 //! retains the old version of every modified page.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::body::Bytes;
 use quorate_base::{Build, ClusterId, PAGE, checksum};
 use quorate_journal::snapshot::{self, Trailer};
 use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
@@ -14,9 +14,8 @@ use quorate_state::snapshot::EncodeStep;
 use tokio::task::yield_now;
 use tokio::time;
 
-use super::admission::with_timeout;
-use super::http::{self, Reply};
-use super::{Backend, Stream};
+use super::Backend;
+use super::http::Reply;
 
 /// The maximum time to wait for the node to freeze its state.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,6 +33,9 @@ pub struct Download {
     state: FrozenState,
     /// The length of the snapshot data, without the seal and the trailer.
     data_len: u64,
+    encoded_len: u64,
+    hasher: checksum::Hasher,
+    is_finished: bool,
     _permit: Arc<()>,
 }
 
@@ -45,10 +47,9 @@ impl Download {
             return Err(Reply::error(503, error));
         }
         let permit = backend.downloads.clone();
-        let unavailable = |error| Reply::error(503, error);
-        let cluster = backend.node_client.status().await.map_err(unavailable)?.cluster;
+        let cluster = backend.node_client.status().await?.cluster;
         let slot = ResultSlot::default();
-        backend.node_client.call(AdminRequest::Freeze(slot.clone())).await.map_err(unavailable)?;
+        backend.node_client.call(AdminRequest::Freeze(slot.clone())).await?;
         let wait_for_state = async {
             loop {
                 match slot.take() {
@@ -60,47 +61,52 @@ impl Download {
         let timeout_message = "this node does not have its whole state in memory yet; try again, or ask another member";
         let mut state =
             time::timeout(FREEZE_TIMEOUT, wait_for_state).await.map_err(|_| Reply::error(503, timeout_message))?;
-        loop {
+        let data_len = loop {
             match state.size_calculator.advance(RECORDS_PER_TURN) {
-                Some(data_len) => return Ok(Download { cluster, state, data_len, _permit: permit }),
+                Some(data_len) => break data_len,
                 None => yield_now().await,
             }
-        }
+        };
+        let hasher = checksum::Hasher::default();
+        Ok(Download { cluster, state, data_len, encoded_len: 0, hasher, is_finished: false, _permit: permit })
     }
 
     pub fn length(&self) -> u64 {
         self.data_len + 2 * PAGE as u64
     }
 
-    /// Streams the snapshot file, including the checksums that the receiver verifies.
-    pub async fn send(mut self, stream: &mut Stream, sent_bytes: &mut u64) -> io::Result<()> {
-        with_timeout(stream.write_all(http::file_head(self.length()).as_bytes())).await?;
-        let mut hasher = checksum::Hasher::default();
-        loop {
+    /// Encodes the next part of the snapshot file. Returns `None` after the last part.
+    pub async fn next_chunk(&mut self) -> Option<Bytes> {
+        while !self.is_finished {
+            yield_now().await;
             match self.state.encoder.advance(RECORDS_PER_TURN) {
                 EncodeStep::More => {}
                 EncodeStep::Chunk(chunk) => {
-                    hasher.update(&chunk);
-                    with_timeout(stream.write_all(&chunk)).await?;
-                    *sent_bytes += chunk.len() as u64;
+                    self.hasher.update(&chunk);
+                    self.encoded_len += chunk.len() as u64;
+                    return Some(Bytes::copy_from_slice(&chunk));
                 }
-                EncodeStep::End => break,
+                EncodeStep::End => {
+                    self.is_finished = true;
+                    return Some(self.seal_and_trailer().into());
+                }
             }
-            yield_now().await;
         }
+        None
+    }
+
+    /// Encodes the end of the file, with the checksums that the receiver verifies.
+    fn seal_and_trailer(&self) -> Vec<u8> {
         let seal = snapshot::encode_seal(&self.state.base);
         let trailer = Trailer {
             cluster: self.cluster,
             index: self.state.base.index,
-            length: *sent_bytes,
+            length: self.encoded_len,
             seal_length: seal.len() as u64,
-            data_hash: hasher.digest(),
+            data_hash: self.hasher.digest(),
             seal_hash: checksum::hash128(&seal),
             build: Build::current(),
         };
-        let tail = [seal.padded(), &trailer.encode()].concat();
-        with_timeout(stream.write_all(&tail)).await?;
-        *sent_bytes += tail.len() as u64;
-        with_timeout(stream.finish()).await
+        [seal.padded(), &trailer.encode()].concat()
     }
 }

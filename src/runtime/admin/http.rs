@@ -1,16 +1,18 @@
-//! Parses the admin port's HTTP requests and builds its replies. Performs no I/O.
+//! The admin port's requests and replies. Performs no I/O.
 
 use std::borrow::Cow;
 
+use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
+use hyper::http::request::Parts;
 use quorate_base::date;
 use quorate_doors::probe::CHECK_HEADER;
 use quorate_observe::MetricsWriter;
 use quorate_pipeline::message::{AdminResponse, Status};
 use quorate_tls::CertInfo;
-use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, take_head};
 use serde_json::json;
 
 use crate::admin::members;
+use crate::admin::node_client::NodeError;
 
 /// The maximum apply lag, in batches, at which a node reports that it is ready.
 const READY_LAG_MAX: u64 = 100;
@@ -20,7 +22,6 @@ pub struct Request {
     pub method: String,
     pub path: String,
     pub query: String,
-    pub keep_alive: bool,
     /// The `Host` header. The module `csrf` uses it with `origin` and `fetch_site` to detect cross-site requests.
     pub host: Option<String>,
     pub origin: Option<String>,
@@ -31,6 +32,35 @@ pub struct Request {
     pub is_health_check: bool,
     /// The admin token that the client presents. Empty if there is none.
     pub token: String,
+}
+
+impl Request {
+    pub fn from_head(head: &Parts) -> Request {
+        let header =
+            |name: &str| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        // A download link cannot set a header, so the token may be a parameter. It is removed, because the query is logged.
+        let parameters = head.uri.query().unwrap_or_default().split('&');
+        let (tokens, parameters): (Vec<_>, Vec<_>) = parameters.partition(|part| part.starts_with("token="));
+        let header_token = || Some(header("authorization")?.strip_prefix("Bearer ")?.to_owned());
+        let token = tokens.first().map(|part| part["token=".len()..].to_owned()).or_else(header_token);
+        Request {
+            method: head.method.to_string(),
+            path: head.uri.path().to_owned(),
+            query: parameters.join("&"),
+            token: token.unwrap_or_default(),
+            is_health_check: head.headers.contains_key(CHECK_HEADER),
+            host: header("host"),
+            origin: header("origin"),
+            fetch_site: header("sec-fetch-site"),
+            is_from_dashboard: head.headers.contains_key("x-quorate"),
+        }
+    }
+
+    /// Creates a request without headers. `target` is the path, followed by an optional query.
+    pub fn new(method: &str, target: &str) -> Request {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        Request { method: method.into(), path: path.into(), query: query.into(), ..Request::default() }
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -64,75 +94,42 @@ impl Reply {
         value["error"].as_str().unwrap_or_default().to_owned()
     }
 
-    pub fn encode(&self, keep_alive: bool) -> Vec<u8> {
-        let reason = match self.code {
-            200 => "OK",
-            202 => "Accepted",
-            400 => "Bad Request",
-            403 => "Forbidden",
-            404 => "Not Found",
-            405 => "Method Not Allowed",
-            409 => "Conflict",
-            413 => "Content Too Large",
-            _ => "Service Unavailable",
-        };
-        let Reply { code, content_type, body, csp } = self;
-        let connection = if keep_alive { "keep-alive" } else { "close" };
-        format!(
-            "HTTP/1.1 {code} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n\
-             Connection: {connection}\r\nCache-Control: no-store\r\nContent-Security-Policy: {csp}\r\n\
-             X-Content-Type-Options: nosniff\r\nReferrer-Policy: no-referrer\r\n\r\n{body}",
-            body.len()
-        )
-        .into_bytes()
+    pub fn into_response(self) -> hyper::Response<String> {
+        let response = hyper::Response::builder()
+            .status(self.code)
+            .header(CONTENT_TYPE, self.content_type)
+            .header(CACHE_CONTROL, "no-store")
+            .header(CONTENT_SECURITY_POLICY, &*self.csp)
+            .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
+            .header(REFERRER_POLICY, "no-referrer")
+            .body(self.body);
+        // The status of a forwarded request and the URLs in the policy come from other members, so they can be invalid.
+        response
+            .unwrap_or_else(|error| Reply::error(503, format!("cannot build the response: {error}")).into_response())
     }
 }
 
-/// The response head for a file download of `length` bytes. The connection closes after the file.
-pub fn file_head(length: u64) -> String {
-    format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: application/octet-stream\r\nContent-Length: {length}\r\n\
-         Connection: close\r\n\r\n"
-    )
+impl From<NodeError> for Reply {
+    fn from(error: NodeError) -> Reply {
+        Reply::error(503, error.to_string())
+    }
 }
 
-/// Parses the first request in `input`. Returns it with its total length, or `None` if it is incomplete.
-pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply> {
-    let too_large = || Reply::error(413, format!("a request may have at most {max} bytes"));
-    let (mut rest, mut headers) = (input, EMPTY_HEADERS);
-    // Discard any `100 Continue` that the parser writes to the last argument, because no route reads a body.
-    let (head, body_len) = match take_head(&mut rest, &mut headers, &mut Vec::new()) {
-        (ParseResult::Complete(head), Some(body_len)) if body_len <= max as u64 => (head, body_len as usize),
-        (ParseResult::Complete(_), None) => {
-            return Err(Reply::error(400, "chunked bodies are not supported"));
-        }
-        (ParseResult::Incomplete(_), _) if input.len() < max => return Ok(None),
-        (ParseResult::Complete(_) | ParseResult::Incomplete(_), _) => return Err(too_large()),
-        (ParseResult::Invalid(_, reason), _) => return Err(Reply::error(400, reason)),
-    };
-    if rest.len() < body_len {
-        return Ok(None);
+/// An invalid argument of a request. The text says what was expected.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct BadRequest(pub String);
+
+impl From<&str> for BadRequest {
+    fn from(text: &str) -> BadRequest {
+        BadRequest(text.to_owned())
     }
-    let header =
-        |name| head.headers.get_all(name).next().map(|header| String::from_utf8_lossy(header).trim().to_owned());
-    let (path, query) = head.target.split_once('?').unwrap_or((head.target, ""));
-    // A download link cannot set a header, so the token may be a parameter. It is removed, because the query is logged.
-    let (tokens, query): (Vec<_>, Vec<_>) = query.split('&').partition(|part| part.starts_with("token="));
-    let header_token = || Some(header("authorization")?.strip_prefix("Bearer ")?.to_owned());
-    let token = tokens.first().map(|part| part["token=".len()..].to_owned()).or_else(header_token);
-    let request = Request {
-        method: head.method.to_owned(),
-        path: path.to_owned(),
-        query: query.join("&"),
-        token: token.unwrap_or_default(),
-        is_health_check: header(CHECK_HEADER).is_some(),
-        keep_alive: !head.should_close,
-        host: header("host"),
-        origin: header("origin"),
-        fetch_site: header("sec-fetch-site"),
-        is_from_dashboard: header("x-quorate").is_some(),
-    };
-    Ok(Some((request, input.len() - rest.len() + body_len)))
+}
+
+impl From<BadRequest> for Reply {
+    fn from(error: BadRequest) -> Reply {
+        Reply::error(400, error.0)
+    }
 }
 
 /// Removes the reason from a `/readyz` reply, for callers without `Permission::View`.
@@ -140,10 +137,10 @@ pub fn redact_readyz(reply: &Reply) -> Reply {
     Reply::text(reply.code, if reply.code == 200 { "ready\n" } else { "not ready\n" })
 }
 
-pub fn readyz(status: Result<Status, String>) -> Reply {
+pub fn readyz(status: Result<Status, NodeError>) -> Reply {
     let status = match status {
         Ok(status) => status,
-        Err(reason) => return Reply::text(503, reason + "\n"),
+        Err(error) => return Reply::text(503, format!("{error}\n")),
     };
     let lag = status.leader_commit.max(status.commit).0.saturating_sub(status.applied.0);
     match (&status.halt_reason, status.leader) {
@@ -175,10 +172,10 @@ pub fn readyz(status: Result<Status, String>) -> Reply {
     }
 }
 
-pub fn status_reply(status: Result<Status, String>, files: &FileStatus) -> Reply {
+pub fn status_reply(status: Result<Status, NodeError>, files: &FileStatus) -> Reply {
     match status {
         Ok(status) => Reply::json(200, status_json(&status, files)),
-        Err(reason) => Reply::error(503, reason),
+        Err(error) => error.into(),
     }
 }
 
@@ -239,15 +236,13 @@ pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
     })
 }
 
-pub fn command_reply(response: Result<AdminResponse, String>) -> Reply {
+pub fn command_reply(response: Result<AdminResponse, NodeError>) -> Reply {
     match response {
         Ok(AdminResponse::Done) => Reply::json(200, json!({ "done": true })),
         Ok(AdminResponse::ProposedAt(index)) => Reply::json(200, json!({ "done": true, "index": index.0 })),
         Ok(AdminResponse::Rejected(reason)) => Reply::error(409, reason),
-        Ok(AdminResponse::Status(_) | AdminResponse::Traces(_)) => {
-            Reply::error(503, "the node sent an unexpected response")
-        }
-        Err(reason) => Reply::error(503, reason),
+        Ok(AdminResponse::Status(_) | AdminResponse::Traces(_)) => NodeError::UnexpectedResponse.into(),
+        Err(error) => error.into(),
     }
 }
 
@@ -328,24 +323,13 @@ mod tests {
 
     use super::*;
 
-    fn parse_request(text: &str) -> Request {
-        parse(text.as_bytes(), 1000).unwrap().unwrap().0
-    }
-
     #[test]
-    fn only_complete_requests_are_parsed() {
-        let text = "POST /transfer?to=2 HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabcGET";
-        for end in 0..text.len() - 3 {
-            assert_eq!(parse(&text.as_bytes()[..end], 1000).unwrap(), None, "{end}");
-        }
-        let (request, len) = parse(text.as_bytes(), 1000).unwrap().unwrap();
-        assert_eq!((request.path.as_str(), request.query.as_str(), request.keep_alive), ("/transfer", "to=2", true));
-        assert_eq!(&text[len..], "GET");
-        assert!(!parse_request("GET / HTTP/1.1\r\nConnection: close\r\n\r\n").keep_alive);
-        assert!(!parse_request("GET / HTTP/1.0\r\n\r\n").keep_alive);
-        assert_eq!(parse(b"\x00\x01", 1000).unwrap_err().code, 400);
-        assert_eq!(parse(&[b'a'; 1001], 1000).unwrap_err().code, 413);
-        assert_eq!(parse(b"GET / HTTP/1.1\r\nContent-Length: 9999\r\n\r\n", 1000).unwrap_err().code, 413);
+    fn a_token_is_removed_from_the_query() {
+        let (head, ()) = hyper::Request::get("/snapshot?a=1&token=secret&b").body(()).unwrap().into_parts();
+        assert_eq!(
+            Request::from_head(&head),
+            Request { token: "secret".into(), ..Request::new("GET", "/snapshot?a=1&b") }
+        );
     }
 
     #[test]
@@ -378,7 +362,7 @@ mod tests {
         let removed = readyz(Ok(Status { removed: true, ..healthy.clone() }));
         assert!(removed.code == 503 && removed.body.contains("removed"));
         assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..healthy.clone() })).code, 503);
-        assert_eq!(readyz(Err("gone".into())).code, 503);
+        assert_eq!(readyz(Err(NodeError::Unresponsive)).code, 503);
         let counts = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
         let body = status_reply(Ok(Status { replica_stats: counts, ..healthy }), &FileStatus::default()).body;
         assert!(

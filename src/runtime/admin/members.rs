@@ -3,7 +3,9 @@
 use quorate_base::{Incarnation, Member, NodeId, Role, Step};
 use serde_json::json;
 
-pub fn parse_id(text: &str) -> Result<NodeId, String> {
+use super::http::BadRequest;
+
+pub fn parse_id(text: &str) -> Result<NodeId, BadRequest> {
     match text.parse() {
         Ok(id @ 1..) => Ok(NodeId(id)),
         _ => Err("a member's id is 1 to 255".into()),
@@ -12,7 +14,7 @@ pub fn parse_id(text: &str) -> Result<NodeId, String> {
 
 /// Parses `/member/ID?address=A&role=R&incarnation=I`, which adds a member or replaces the member with that id. A new member
 /// starts as a learner.
-pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, String> {
+pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, BadRequest> {
     let id = parse_id(text)?;
     let is_voter = match param("role") {
         Some("learner") => false,
@@ -37,20 +39,20 @@ pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> 
 
 /// Parses `/member?add=ID=ADDRESS&add-learner=ID=ADDRESS&promote=ID&remove=ID`. The query may have any number of changes, which
 /// are applied in the given order.
-pub fn parse_plan(query: &str) -> Result<Vec<Step>, String> {
+pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
     let mut steps = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (action, argument) = pair.split_once('=').unwrap_or((pair, ""));
         match action {
             "add" | "add-learner" => {
-                let (text, address) = argument.split_once('=').ok_or(format!("{action}: ID=ADDRESS:PORT"))?;
+                let (text, address) = argument.split_once('=').ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
                 let (id, address) = (parse_id(text)?, validate_address(address)?);
                 steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
                 steps.extend((action == "add").then_some(Step::Promote { id }));
             }
             "promote" => steps.push(Step::Promote { id: parse_id(argument)? }),
             "remove" => steps.push(Step::Remove { id: parse_id(argument)? }),
-            _ => return Err(format!("{action}: the actions are add, add-learner, promote and remove")),
+            _ => return Err(BadRequest(format!("{action}: the actions are add, add-learner, promote and remove"))),
         }
     }
     if steps.is_empty() {
@@ -59,7 +61,7 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, String> {
     Ok(steps)
 }
 
-fn validate_address(address: &str) -> Result<String, String> {
+fn validate_address(address: &str) -> Result<String, BadRequest> {
     match Member::is_valid_address(address) {
         true => Ok(address.to_owned()),
         false => Err("address: the member's peer address, as ADDRESS:PORT or HOST:PORT".into()),

@@ -27,6 +27,16 @@ const STATUS_MAX_AGE: Nanos = Nanos(20_000_000);
 /// The upper limit of the polling interval for a response. The interval starts small and doubles after each poll.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
 
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error("the node does not answer")]
+    Unresponsive,
+    #[error("the plan is still under way; /status shows its steps")]
+    PlanPending,
+    #[error("the node sent an unexpected response")]
+    UnexpectedResponse,
+}
+
 pub struct NodeClient {
     requests: RefCell<Tx<(u64, AdminRequest)>>,
     responses: RefCell<Rx<(u64, AdminResponse)>>,
@@ -36,7 +46,7 @@ pub struct NodeClient {
     /// The requests whose caller is still waiting, by request id. Each holds its response once that arrives.
     pending: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
     /// The status, shared by all probes.
-    cached_status: ResponseCache<Result<Status, String>>,
+    cached_status: ResponseCache<Result<Status, NodeError>>,
 }
 
 /// Removes a request from `NodeClient::pending` when its caller stops waiting.
@@ -65,26 +75,26 @@ impl NodeClient {
     }
 
     /// The status, at most `STATUS_MAX_AGE` old.
-    pub async fn cached_status(&self) -> Result<Status, String> {
+    pub async fn cached_status(&self) -> Result<Status, NodeError> {
         self.cached_status.get_or_fetch(async || self.status().await).await
     }
 
-    pub async fn status(&self) -> Result<Status, String> {
+    pub async fn status(&self) -> Result<Status, NodeError> {
         match self.call(AdminRequest::Status).await? {
             AdminResponse::Status(status) => Ok(*status),
-            other => Err(format!("expected a status, received {other:?}")),
+            _ => Err(NodeError::UnexpectedResponse),
         }
     }
 
-    pub async fn call(&self, request: AdminRequest) -> Result<AdminResponse, String> {
-        let (timeout, timeout_message) = match request {
-            AdminRequest::ChangeMembers(_) => (PLAN_TIMEOUT, "the plan is still under way; /status shows its steps"),
-            _ => (TIMEOUT, "the node does not answer"),
+    pub async fn call(&self, request: AdminRequest) -> Result<AdminResponse, NodeError> {
+        let (timeout, timeout_error) = match request {
+            AdminRequest::ChangeMembers(_) => (PLAN_TIMEOUT, NodeError::PlanPending),
+            _ => (TIMEOUT, NodeError::Unresponsive),
         };
         let request_id = self.last_request_id.get() + 1;
         self.last_request_id.set(request_id);
         if self.requests.borrow().free_slots() == 0 {
-            return Err("the node does not answer".into());
+            return Err(NodeError::Unresponsive);
         }
         self.pending.borrow_mut().insert(request_id, None);
         let _guard = PendingGuard(self, request_id);
@@ -98,7 +108,7 @@ impl NodeClient {
                 return Ok(response);
             }
             if waited >= timeout {
-                return Err(timeout_message.into());
+                return Err(timeout_error);
             }
             time::sleep(interval).await;
             waited += interval;

@@ -5,17 +5,19 @@ use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time;
 
-use super::server::Server;
+use super::{Backend, http};
+use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-pub async fn notify_when_ready(server: &Server) {
-    while !server.is_ready().await {
+pub async fn notify_when_ready(backend: &Backend) {
+    while http::readyz(backend.node_client.cached_status().await).code != 200 {
         time::sleep(POLL_INTERVAL).await;
     }
     // Keep this wording. etcd logs the same line, and existing tools wait for it.
@@ -30,14 +32,15 @@ pub async fn notify_when_ready(server: &Server) {
 }
 
 /// Exits the process after this node's removal, with the same delay and log messages as etcd.
-pub async fn exit_when_removed(server: &Server) {
-    while !server.is_removed().await {
+pub async fn exit_when_removed(backend: &Backend) {
+    while !backend.node_client.cached_status().await.is_ok_and(|status| status.removed) {
         time::sleep(SECOND).await;
     }
     time::sleep(SECOND).await;
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
     tracing::warn!("data-dir used by this member must be removed");
-    server.stop_as_removed();
+    backend.is_removed.store(true, Ordering::Release);
+    threads::request_stop();
 }
 
 /// Parses a path, or an abstract name after an `@`.

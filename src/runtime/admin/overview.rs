@@ -9,14 +9,15 @@ use serde_json::{Value, json};
 use super::findings::{self, Finding};
 use super::http::{self, FileStatus};
 use super::latencies::merge_histograms;
-use super::peer_client::PEER_TIMEOUT;
+use super::node_client::NodeError;
+use super::peer_client::{PEER_TIMEOUT, PeerError};
 use super::{Backend, heatmap};
 use crate::clock;
 
 /// A member of the latest configuration, with its status report or the error from querying it.
 pub struct MemberStatus {
     pub member: Member,
-    pub report: Result<Value, String>,
+    pub report: Result<Value, PeerError>,
 }
 
 impl MemberStatus {
@@ -35,7 +36,7 @@ impl MemberStatus {
 
 impl Backend {
     /// This node's status, for its own pages and for other nodes.
-    pub async fn local_status(&self) -> Result<Value, String> {
+    pub async fn local_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let peer = status.config.members().iter().find(|member| member.id == status.node);
         let admin = self
@@ -58,7 +59,7 @@ impl Backend {
     }
 
     /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable members.
-    pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, String> {
+    pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let peers = status.other_members();
         let mut reports = self.peer_client.query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT).await;
@@ -68,7 +69,7 @@ impl Backend {
     }
 
     /// The status of all members.
-    pub async fn cluster_status(&self) -> Result<Value, String> {
+    pub async fn cluster_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let local = self.local_status().await?;
         let (config, is_me) = (&status.config, |id: NodeId| id == status.node);
@@ -139,7 +140,7 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
     let report = match &node.report {
         Ok(report) => report,
         Err(error) => {
-            return json!({ "id": id.0, "role": "unreachable", "is_voter": is_voter, "address": address, "error": error });
+            return json!({ "id": id.0, "role": "unreachable", "is_voter": is_voter, "address": address, "error": error.to_string() });
         }
     };
     let status = &report["status"];
@@ -267,7 +268,7 @@ pub mod tests {
     }
 
     pub fn unreachable_member(id: u8) -> MemberStatus {
-        MemberStatus { report: Err("its process does not run".into()), ..healthy_member(id, |_| {}) }
+        MemberStatus { report: Err(PeerError::NotRunning), ..healthy_member(id, |_| {}) }
     }
 
     #[test]

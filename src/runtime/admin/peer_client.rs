@@ -18,6 +18,30 @@ use crate::peer_query::{QueryTarget, query_peer};
 /// unreachable.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The reason why a member did not respond to a query. Messages quote it after the member's id.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error("its process does not run")]
+    NotRunning,
+    #[error("it closed the connection: its process may have ended")]
+    Closed,
+    #[error("it does not answer in time")]
+    TimedOut,
+    #[error(transparent)]
+    Other(io::Error),
+}
+
+impl From<io::Error> for PeerError {
+    fn from(error: io::Error) -> PeerError {
+        match error.kind() {
+            ErrorKind::ConnectionRefused => PeerError::NotRunning,
+            ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => PeerError::Closed,
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => PeerError::TimedOut,
+            _ => PeerError::Other(error),
+        }
+    }
+}
+
 #[derive(Clone, Default)]
 pub struct PeerClient {
     /// The TLS keys, or `None` if peer connections do not use TLS.
@@ -30,26 +54,25 @@ pub struct PeerClient {
 impl PeerClient {
     /// Queries all members concurrently, so that a hung member does not delay the others. Returns the responses in the order of
     /// `members`.
-    pub async fn query_all(&self, members: &[Member], page: &str, timeout: Duration) -> Vec<Result<Value, String>> {
-        let spawn_query = |member: &Member| {
-            let (member, client, query) = (member.clone(), self.clone(), PeerQuery::Page(page.to_owned()));
-            task::spawn_blocking(move || {
-                client.query_blocking(&member, &query, timeout).map_err(|error| describe_error(&error))
-            })
-        };
-        let handles: Vec<_> = members.iter().map(spawn_query).collect();
+    pub async fn query_all(&self, members: &[Member], page: &str, timeout: Duration) -> Vec<Result<Value, PeerError>> {
+        let queries: Vec<_> = members.iter().map(|member| self.query_one(member, page.to_owned(), timeout)).collect();
         let mut results = Vec::new();
-        for handle in handles {
-            results.push(handle.await.unwrap_or_else(|_| Err("the request thread has ended".into())));
+        for query in queries {
+            results.push(query.await);
         }
         results
     }
 
-    pub async fn query_one(&self, member: &Member, page: String, timeout: Duration) -> Result<Value, String> {
+    /// Starts a query immediately, on another thread. The future waits for the response.
+    pub fn query_one(
+        &self,
+        member: &Member,
+        page: String,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Value, PeerError>> {
         let (member, client) = (member.clone(), self.clone());
-        let job = move || client.query_blocking(&member, &PeerQuery::Page(page), timeout);
-        let response = task::spawn_blocking(job).await;
-        response.map_err(|_| "the request thread has ended".to_owned())?.map_err(|error| describe_error(&error))
+        let query = task::spawn_blocking(move || client.query_blocking(&member, &PeerQuery::Page(page), timeout));
+        async move { Ok(query.await.map_err(io::Error::from)??) }
     }
 
     fn query_blocking(&self, member: &Member, query: &PeerQuery, timeout: Duration) -> io::Result<Value> {
@@ -81,17 +104,6 @@ impl PeerClient {
 /// is positive if the remote clock is ahead.
 fn clock_skew_ms(remote_ms: u64, sent_ms: u64, received_ms: u64) -> i64 {
     remote_ms as i64 - remote_ms.clamp(sent_ms, received_ms.max(sent_ms)) as i64
-}
-
-fn describe_error(error: &io::Error) -> String {
-    match error.kind() {
-        ErrorKind::ConnectionRefused => "its process does not run".into(),
-        ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => {
-            "it closed the connection: its process may have ended".into()
-        }
-        ErrorKind::WouldBlock | ErrorKind::TimedOut => "it does not answer in time".into(),
-        _ => error.to_string(),
-    }
 }
 
 #[cfg(test)]

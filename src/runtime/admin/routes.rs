@@ -5,7 +5,7 @@ use quorate_doors::{Servers, SessionRef};
 use quorate_pipeline::edge::SortKey;
 use quorate_pipeline::message::AdminRequest;
 
-use crate::admin::http::{Reply, Request};
+use crate::admin::http::{BadRequest, Reply, Request};
 use crate::admin::terminate::TerminationTarget;
 use crate::admin::{connections, dashboard, members};
 
@@ -51,13 +51,13 @@ pub struct Endpoint {
     /// The required permission, or `None` for a public endpoint.
     pub permission: Option<Permission>,
     /// Builds the route from the path segment that matched "ID" and from the query string.
-    parse: fn(&str, &str) -> Result<Route, String>,
+    parse: fn(&str, &str) -> Result<Route, BadRequest>,
 }
 
 const fn endpoint(
     name: &'static str,
     permission: Option<Permission>,
-    parse: fn(&str, &str) -> Result<Route, String>,
+    parse: fn(&str, &str) -> Result<Route, BadRequest>,
 ) -> Endpoint {
     Endpoint { name, permission, parse }
 }
@@ -123,7 +123,9 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
     endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
     endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
-        Ok(Route::MoveCommand(quorate_mover::MoveCommand::parse(name, query)?))
+        quorate_mover::MoveCommand::parse(name, query)
+            .map(Route::MoveCommand)
+            .map_err(|error| BadRequest(format!("{error}")))
     }),
 ];
 
@@ -142,12 +144,12 @@ pub struct RouteMatch<'a> {
     /// The name in `ENDPOINTS`.
     pub name: &'static str,
     pub permission: Option<Permission>,
-    parse: Box<dyn FnOnce() -> Result<Route, String> + 'a>,
+    parse: Box<dyn FnOnce() -> Result<Route, BadRequest> + 'a>,
 }
 
 impl RouteMatch<'_> {
     pub fn into_route(self) -> Result<Route, Reply> {
-        (self.parse)().map_err(|error| Reply::error(400, error))
+        Ok((self.parse)()?)
     }
 }
 
@@ -196,11 +198,10 @@ pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::http::parse;
 
     fn describe_route(line: &str) -> String {
-        let text = format!("{line} HTTP/1.1\r\n\r\n");
-        let request = parse(text.as_bytes(), 1000).unwrap().unwrap().0;
+        let (method, target) = line.split_once(' ').unwrap();
+        let request = Request::new(method, target);
         let config = crate::config::Args::default().check(1).unwrap();
         let host = crate::start::host(1);
         let doors = Servers::open(&config.doors, &config.listen, &host).unwrap();

@@ -1,7 +1,7 @@
-//! Serves the admin port's connections. Authorizes, executes and audits each request.
+//! Authorizes, executes and audits the admin port's requests.
 
 use std::cell::RefCell;
-use std::io::{self, ErrorKind};
+use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,56 +11,57 @@ use quorate_base::{ANYBODY, Identity, Nanos, Permission, permissions};
 use quorate_observe::{Audit, AuditEvent, MetricsWriter, recent_log};
 use quorate_pipeline::peer::AdminQuery;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 use tokio::task::spawn_local;
 use tokio::time;
 
-use super::admission::{Admission, with_timeout};
 use super::download::Download;
 use super::http::{self, Reply, Request};
+use super::node_client::NodeError;
 use super::response_cache::ResponseCache;
 use super::routes::{self, Route};
-use super::{Backend, Stream, connections, csrf, dashboard, peer_requests, token};
+use super::{Backend, connections, csrf, dashboard, peer_requests, token};
 use crate::clock;
-
-/// The size limit for a request's head, and separately for its body.
-const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 /// The lifetime of the cached cluster status, which limits how often dashboards query all members.
 const CLUSTER_CACHE_TTL: Nanos = Nanos(900_000_000);
 
 pub struct Server {
-    backend: Backend,
-    admission: Admission,
+    pub backend: Backend,
     audit: RefCell<Audit>,
     /// Shared by all open dashboards.
-    cluster_cache: ResponseCache<Result<Value, String>>,
+    cluster_cache: ResponseCache<Result<Value, NodeError>>,
 }
 
-struct Client {
-    from: SocketAddr,
-    identity: Option<Arc<Identity>>,
+#[derive(Clone)]
+pub struct Client {
+    pub from: SocketAddr,
+    pub identity: Option<Arc<Identity>>,
     /// Whether the client's current request carries the admin token.
-    has_token: bool,
+    pub has_token: bool,
 }
 
-enum NextStep {
-    /// The response has been sent, and another request may follow.
-    Continue,
-    Close,
-    Job(Job),
-}
-
-/// An authorized request that may take a long time.
-struct Job {
+/// An authorized request.
+pub struct Job {
     route: Route,
-    permission: Permission,
-    request_line: String,
-    keep_alive: bool,
+    /// `None` for a public endpoint.
+    permission: Option<Permission>,
+    pub request_line: String,
+}
+
+pub enum Outcome {
+    Reply(Reply),
+    Download(Box<Download>),
+}
+
+impl Job {
+    /// Whether the request operates the cluster or reads its data. Such requests are audited.
+    pub fn is_privileged(&self) -> bool {
+        self.permission.is_some_and(|permission| permission != Permission::View)
+    }
 }
 
 impl Client {
-    fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
+    pub fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
         let certified = self.identity.as_ref().filter(|identity| !identity.subject.is_empty());
         let principal =
             certified.map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| &identity.subject);
@@ -70,8 +71,7 @@ impl Client {
 
 impl Server {
     pub fn new(backend: Backend) -> Server {
-        let (admission, audit) = Default::default();
-        Server { backend, admission, audit, cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL) }
+        Server { backend, audit: RefCell::default(), cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL) }
     }
 
     /// Samples latencies once per second and serves peer queries, until the process exits.
@@ -93,10 +93,15 @@ impl Server {
         if !is_public && query.signer.is_none() && !self.backend.authenticates_peers() {
             return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin door" });
         }
-        let response = match page.split(' ').collect::<Vec<_>>()[..] {
-            ["node"] => self.backend.local_status().await,
+        self.peer_page(query).await.unwrap_or_else(|error| json!({ "error": error.to_string() }))
+    }
+
+    async fn peer_page(&self, query: &AdminQuery) -> Result<Value, Box<dyn Error>> {
+        let page = &query.page;
+        match page.split(' ').collect::<Vec<_>>()[..] {
+            ["node"] => Ok(self.backend.local_status().await?),
             ["move"] => Ok(self.backend.local_move_report()),
-            ["trace", selector] => self.backend.local_traces(selector).await,
+            ["trace", selector] => Ok(self.backend.local_traces(selector).await?),
             ["hour", selector, op] => Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(selector, op) })),
             ["connections", sort_key] => match connections::parse_sort_key(sort_key) {
                 Some(sort_key) => Ok(self.backend.local_connections(sort_key).await),
@@ -107,12 +112,11 @@ impl Server {
                 log_forwarded_command(query, &format!("{method} {target}"), &response);
                 Ok(response)
             }
-            _ => Err(format!("this release has no page {page:?} for other nodes")),
-        };
-        response.unwrap_or_else(|error| json!({ "error": error }))
+            _ => Err(format!("this release has no page {page:?} for other nodes").into()),
+        }
     }
 
-    async fn cluster_status(&self) -> Result<Value, String> {
+    async fn cluster_status(&self) -> Result<Value, NodeError> {
         self.cluster_cache.get_or_fetch(async || self.backend.cluster_status().await).await
     }
 
@@ -128,118 +132,19 @@ impl Server {
         peers.filter_map(|member| member["admin"].as_str().map(str::to_owned)).collect()
     }
 
-    pub fn should_notify_ready(&self) -> bool {
-        self.backend.notify_ready
-    }
-
-    pub fn should_exit_on_removal(&self) -> bool {
-        self.backend.exit_on_removal
-    }
-
-    pub async fn is_removed(&self) -> bool {
-        self.backend.node_client.cached_status().await.is_ok_and(|status| status.removed)
-    }
-
-    pub fn stop_as_removed(&self) {
-        self.backend.is_removed.store(true, std::sync::atomic::Ordering::Release);
-        crate::threads::request_stop();
-    }
-
-    /// Whether `/readyz` would report this node as ready.
-    pub async fn is_ready(&self) -> bool {
-        http::readyz(self.backend.node_client.cached_status().await).code == 200
-    }
-
     /// Logs the number of denials that the audit log's rate limit has suppressed.
     pub fn log_suppressed(&self) {
         self.audit.borrow_mut().flush(clock::now());
     }
 
-    pub async fn serve_connection(&self, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
-        let keys = self.backend.tls.as_ref().map(|tls| tls.current());
-        let config = keys.as_ref().and_then(|keys| keys.admin.as_ref());
-        let handshake = self.admission.run_evictable(Stream::accept(stream, config)).await;
-        let mut stream = handshake.inspect_err(|error| {
-            if error.kind() == ErrorKind::InvalidData {
-                let log_line = || {
-                    Client { from, identity: None, has_token: false }
-                        .audit_event("TLS handshake")
-                        .denial_line(&error.to_string())
-                };
-                self.audit.borrow_mut().log_denial(clock::now(), ("TLS", b""), from, log_line);
-            }
-        })?;
-        let mut client = Client { from, identity: stream.peer_identity(), has_token: false };
-        let mut input = Vec::new();
-        loop {
-            let job =
-                match self.admission.run_evictable(self.read_request(&mut stream, &mut input, &mut client)).await? {
-                    NextStep::Continue => continue,
-                    NextStep::Close => return Ok(()),
-                    NextStep::Job(job) => job,
-                };
-            let is_open = match job.permission {
-                Permission::View => self.admission.run_evictable(self.respond(job, &mut stream, &client)).await?,
-                _ => match self.admission.try_acquire() {
-                    Some(_permit) => self.respond(job, &mut stream, &client).await?,
-                    None => {
-                        let reply = Reply::error(503, "too many requests are pending; try again");
-                        self.admission.run_evictable(send(&mut stream, &reply, job.keep_alive)).await?
-                    }
-                },
-            };
-            if !is_open {
-                return Ok(());
-            }
-        }
+    pub fn log_failed_handshake(&self, client: &Client, reason: &str) {
+        let log_line = || client.audit_event("TLS handshake").denial_line(reason);
+        self.audit.borrow_mut().log_denial(clock::now(), ("TLS", b""), client.from, log_line);
     }
 
-    /// Runs a job and sends its response. Returns whether the connection stays open.
-    async fn respond(&self, job: Job, stream: &mut Stream, client: &Client) -> io::Result<bool> {
-        let keep_alive = job.keep_alive;
-        match self.run(job, stream, client).await? {
-            Some(reply) => with_timeout(send(stream, &reply, keep_alive)).await,
-            None => Ok(false),
-        }
-    }
-
-    /// Reads one request. Responds immediately if it is public, invalid or denied, and returns a job otherwise.
-    async fn read_request(
-        &self,
-        stream: &mut Stream,
-        input: &mut Vec<u8>,
-        client: &mut Client,
-    ) -> io::Result<NextStep> {
-        let request = loop {
-            match http::parse(input, REQUEST_BYTES_MAX) {
-                Ok(Some((request, len))) => {
-                    input.drain(..len);
-                    break Ok(request);
-                }
-                Ok(None) => {}
-                Err(reply) => break Err(reply),
-            }
-            let mut buf = [0; 2048];
-            match stream.read(&mut buf).await? {
-                0 => return Ok(NextStep::Close),
-                n => input.extend_from_slice(&buf[..n]),
-            }
-        };
-        client.has_token = request.as_ref().is_ok_and(|request| self.backend.token.accepts(clock::now(), request));
-        let keep_alive = request.as_ref().is_ok_and(|request| request.keep_alive);
-        let reply = match request.and_then(|request| self.authorize(&request, client)) {
-            Ok((route, Some(permission), request_line)) => {
-                return Ok(NextStep::Job(Job { route, permission, request_line, keep_alive }));
-            }
-            Ok((Route::Readyz, ..)) => {
-                let reply = http::readyz(self.backend.node_client.cached_status().await);
-                if self.is_allowed(client, Permission::View) { reply } else { http::redact_readyz(&reply) }
-            }
-            Ok((Route::File(path), ..)) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),
-            Ok(_) => Reply::text(200, "ok\n"),
-            Err(reply) => reply,
-        };
-        Ok(if send(stream, &reply, keep_alive).await? { NextStep::Continue } else { NextStep::Close })
+    /// Returns a connection's client with the credentials of one request.
+    pub fn authenticate(&self, client: &Client, request: &Request) -> Client {
+        Client { has_token: self.backend.token.accepts(clock::now(), request), ..client.clone() }
     }
 
     fn can_dashboard_write(&self) -> bool {
@@ -251,9 +156,8 @@ impl Server {
         client.has_token && permissions.is_by_token() || permissions.allows(client.identity.as_deref(), permission)
     }
 
-    /// Routes a request and checks the client's permission. Returns the route, the required permission and the request line for
-    /// the audit log.
-    fn authorize(&self, request: &Request, client: &Client) -> Result<(Route, Option<Permission>, String), Reply> {
+    /// Routes a request and checks the client's permission.
+    pub fn authorize(&self, request: &Request, client: &Client) -> Result<Job, Reply> {
         let route_match = routes::match_route(request, &self.backend.doors)?;
         let separator = if request.query.is_empty() { "" } else { "?" };
         let request_line = format!("{} {}{separator}{}", request.method, request.path, request.query);
@@ -290,83 +194,74 @@ impl Server {
             });
         }
         let permission = route_match.permission;
-        Ok((route_match.into_route()?, permission, request_line))
+        Ok(Job { route: route_match.into_route()?, permission, request_line })
     }
 
-    /// Executes a job. Returns `None` if it has streamed a file, after which the connection must close.
-    async fn run(&self, job: Job, stream: &mut Stream, client: &Client) -> io::Result<Option<Reply>> {
-        let Backend { node_client, metrics_sources, .. } = &self.backend;
-        let event = client.audit_event(&job.request_line);
-        let reply = match job.route {
-            Route::Healthz | Route::Readyz | Route::File(_) => unreachable!("answered at once"),
-            Route::Cluster => match self.cluster_status().await {
-                Ok(mut status) => {
-                    let is_allowed = |permission| self.is_allowed(client, permission);
-                    let can_write = self.can_dashboard_write();
-                    status["permissions"] = json!({
-                        "operate": can_write && is_allowed(Permission::Operate),
-                        "save": can_write && is_allowed(Permission::ReadAll),
-                        "read": is_allowed(Permission::ReadAll),
-                        "needs_token": !client.has_token && self.backend.permissions.current().is_by_token(),
-                    });
-                    Reply::json(200, status)
-                }
-                Err(error) => Reply::error(503, error),
-            },
-            Route::Metrics => {
-                let mut text = MetricsWriter::default();
-                if let Ok(status) = node_client.status().await {
-                    http::write_gauges(&mut text, &status);
-                }
-                if let Some(keys) = self.backend.tls.as_ref().map(|tls| tls.current()) {
-                    http::write_expiry_gauges(&mut text, &keys.cert_info);
-                }
-                metrics_sources.iter().for_each(|source| source(&mut text));
-                Reply::text(200, text.finish())
-            }
-            Route::Status => http::status_reply(node_client.status().await, &self.backend.file_status()),
-            Route::LatencyHistory(selector, op) => match self.backend.heatmap(&selector, &op).await {
-                Ok(heatmap) => Reply::json(200, heatmap),
-                Err(error) => Reply::error(503, error),
-            },
-            Route::Traces(selector) => match self.backend.traces(&selector).await {
-                Ok(traces) => Reply::json(200, traces),
-                Err(error) => Reply::error(503, error),
-            },
-            Route::Command(command) => self.backend.run_command(command, &job.request_line).await,
-            Route::Connections(sort_key) => self.backend.connections(sort_key).await,
-            Route::Terminate(target) => self.backend.terminate(&target, &job.request_line).await,
-            Route::Move => self.backend.move_report().await,
-            Route::MoveData => self.backend.move_data(),
-            Route::MoveCommand(command) => self.backend.move_command(command, &job.request_line).await,
-            Route::Log => Reply::text(200, recent_log_text()),
-            Route::Page(door, name) => self.backend.page(door, &name).await,
-            Route::Data(name, query) => self.backend.data_page(&name, &query).await,
-            Route::Download => match Download::prepare(&self.backend).await {
-                Ok(download) => {
-                    let (length, mut sent) = (download.length(), 0);
-                    let outcome = download.send(stream, &mut sent).await;
-                    let result = if outcome.is_ok() { "done" } else { "failed" };
-                    event.log(result, &format!("{sent} of {length} bytes were sent"));
-                    return outcome.map(|()| None);
-                }
-                Err(reply) => reply,
-            },
-        };
-        if job.permission != Permission::View {
-            event.log(audit_result(reply.code.into()), &reply.error_text());
+    /// Executes a job. Writes the audit line of a privileged one, unless it starts a download.
+    pub async fn run(&self, job: Job, client: &Client) -> Outcome {
+        let is_privileged = job.is_privileged();
+        let outcome = self.execute(job.route, &job.request_line, client).await.unwrap_or_else(Outcome::Reply);
+        if is_privileged && let Outcome::Reply(reply) = &outcome {
+            client.audit_event(&job.request_line).log(audit_result(reply.code.into()), &reply.error_text());
         }
-        Ok(Some(reply))
+        outcome
     }
-}
 
-/// Sends a reply, and shuts down the connection unless `keep_alive` is set. Returns `keep_alive`.
-async fn send(stream: &mut Stream, reply: &Reply, keep_alive: bool) -> io::Result<bool> {
-    stream.write_all(&reply.encode(keep_alive)).await?;
-    if !keep_alive {
-        stream.finish().await?;
+    async fn execute(&self, route: Route, request_line: &str, client: &Client) -> Result<Outcome, Reply> {
+        let backend = &self.backend;
+        Ok(Outcome::Reply(match route {
+            Route::Healthz => Reply::text(200, "ok\n"),
+            Route::Readyz => {
+                let reply = http::readyz(backend.node_client.cached_status().await);
+                if self.is_allowed(client, Permission::View) { reply } else { http::redact_readyz(&reply) }
+            }
+            Route::File(path) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),
+            Route::Cluster => self.cluster_page(client).await?,
+            Route::Metrics => Reply::text(200, self.metrics().await),
+            Route::Status => http::status_reply(backend.node_client.status().await, &backend.file_status()),
+            Route::LatencyHistory(selector, op) => Reply::json(200, backend.heatmap(&selector, &op).await?),
+            Route::Traces(selector) => match backend.traces(&selector).await {
+                Ok(traces) => Reply::json(200, traces),
+                Err(error) => Reply::error(503, error.to_string()),
+            },
+            Route::Command(command) => backend.run_command(command, request_line).await,
+            Route::Connections(sort_key) => backend.connections(sort_key).await,
+            Route::Terminate(target) => backend.terminate(&target, request_line).await,
+            Route::Move => backend.move_report().await,
+            Route::MoveData => backend.move_data(),
+            Route::MoveCommand(command) => backend.move_command(command, request_line).await,
+            Route::Log => Reply::text(200, recent_log_text()),
+            Route::Page(door, name) => backend.page(door, &name).await,
+            Route::Data(name, query) => backend.data_page(&name, &query).await,
+            Route::Download => return Ok(Outcome::Download(Box::new(Download::prepare(backend).await?))),
+        }))
     }
-    Ok(keep_alive)
+
+    /// Returns the status of all members, and the actions that the dashboard may offer to `client`.
+    async fn cluster_page(&self, client: &Client) -> Result<Reply, NodeError> {
+        let mut status = self.cluster_status().await?;
+        let is_allowed = |permission| self.is_allowed(client, permission);
+        let can_write = self.can_dashboard_write();
+        status["permissions"] = json!({
+            "operate": can_write && is_allowed(Permission::Operate),
+            "save": can_write && is_allowed(Permission::ReadAll),
+            "read": is_allowed(Permission::ReadAll),
+            "needs_token": !client.has_token && self.backend.permissions.current().is_by_token(),
+        });
+        Ok(Reply::json(200, status))
+    }
+
+    async fn metrics(&self) -> String {
+        let mut text = MetricsWriter::default();
+        if let Ok(status) = self.backend.node_client.status().await {
+            http::write_gauges(&mut text, &status);
+        }
+        if let Some(tls) = &self.backend.tls {
+            http::write_expiry_gauges(&mut text, &tls.current().cert_info);
+        }
+        self.backend.metrics_sources.iter().for_each(|source| source(&mut text));
+        text.finish()
+    }
 }
 
 /// Logs which member forwarded a command. That member's audit log identifies the client.

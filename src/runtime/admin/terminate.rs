@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time;
 
 use super::Backend;
-use super::http::Reply;
+use super::http::{BadRequest, Reply};
 
 /// The maximum number of polls for the command to be applied locally, `POLL_INTERVAL` apart.
 const POLLS_MAX: u32 = 40;
@@ -28,7 +28,7 @@ pub enum TerminationTarget {
 
 impl TerminationTarget {
     /// Parses the id that `/connections` shows.
-    pub fn parse_connection(id: &str) -> Result<TerminationTarget, String> {
+    pub fn parse_connection(id: &str) -> Result<TerminationTarget, BadRequest> {
         let parts: Vec<u32> = id.split('-').filter_map(|part| part.parse().ok()).collect();
         match parts[..] {
             [node @ 1..=255, edge_index, slot, generation] => Ok(TerminationTarget::Connection {
@@ -55,7 +55,7 @@ impl Backend {
                     Some(member) => self.forward_to(member, request_line).await,
                     None => Reply::error(404, format!("node {} is not a member", node.0)),
                 },
-                Err(error) => Reply::error(503, error),
+                Err(error) => error.into(),
             },
         }
     }

@@ -138,8 +138,7 @@ mod tests {
     use super::*;
 
     fn request(target: &str, token: &str) -> Request {
-        let text = format!("GET {target} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
-        crate::admin::http::parse(text.as_bytes(), 1024).ok().flatten().unwrap().0
+        Request { token: token.into(), ..Request::new("GET", target) }
     }
 
     #[test]

@@ -9,10 +9,19 @@ use quorate_pipeline::message::{AdminRequest, AdminResponse};
 use serde_json::{Value, json};
 
 use super::Backend;
+use super::node_client::NodeError;
 use super::peer_client::PEER_TIMEOUT;
 
 /// The maximum number of batches in one response.
 const BATCHES_MAX: usize = 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum TraceError {
+    #[error("{0:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")]
+    InvalidSelector(String),
+    #[error(transparent)]
+    Node(#[from] NodeError),
+}
 
 fn parse_selector(selector: &str) -> Option<TraceQuery> {
     let (kind, numbers) = selector.split_once('-').unwrap_or((selector, ""));
@@ -61,21 +70,19 @@ fn trace_json(node: u8, batch: &Trace) -> Value {
 
 impl Backend {
     /// Returns this node's traces for `selector`.
-    pub async fn local_traces(&self, selector: &str) -> Result<Value, String> {
-        let query = parse_selector(selector).ok_or_else(|| {
-            format!("{selector:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")
-        })?;
+    pub async fn local_traces(&self, selector: &str) -> Result<Value, TraceError> {
+        let query = parse_selector(selector).ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
         let node = self.node_client.cached_status().await?.node.0;
         match self.node_client.call(AdminRequest::Traces(query)).await? {
             AdminResponse::Traces(traces) => {
                 Ok(json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }))
             }
-            other => Err(format!("expected traces, received {other:?}")),
+            _ => Err(NodeError::UnexpectedResponse.into()),
         }
     }
 
     /// Returns the leader's trace of each selected batch, joined with the other members' traces of that batch.
-    pub async fn traces(&self, selector: &str) -> Result<Value, String> {
+    pub async fn traces(&self, selector: &str) -> Result<Value, TraceError> {
         let traces = self.collect_traces(selector).await?;
         let batches = leader_traces(traces, selector == "last");
         let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();
@@ -86,7 +93,7 @@ impl Backend {
         Ok(json!({ "batches": join_member_traces(batches, &member_traces) }))
     }
 
-    async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, String> {
+    async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, TraceError> {
         let status = self.node_client.cached_status().await?;
         let peers = status.other_members();
         let local = self.local_traces(selector).await?;
