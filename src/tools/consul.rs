@@ -47,12 +47,12 @@ pub fn run(args: &[String]) -> Result<()> {
             print!("{}", help());
             return Ok(());
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.context(serve::InvalidConfig)),
     };
     let flags = flags.to_vec();
     let reload_settings = move || read_settings(&flags);
     if !settings.is_server && !settings.is_dev {
-        let plan = client::AgentConfig::from_settings(settings, warnings)?;
+        let plan = client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
         serve::init_logging(plan.log_level);
         plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         return client::run(
@@ -64,7 +64,7 @@ pub fn run(args: &[String]) -> Result<()> {
         );
     }
     runtime::use_huge_pages();
-    let mut plan = build_plan(settings, warnings)?;
+    let mut plan = build_plan(settings, warnings).context(serve::InvalidConfig)?;
     serve::init_logging(plan.config.log);
     for warning in &plan.warnings {
         tracing::warn!("{warning}");
@@ -85,7 +85,7 @@ pub fn run(args: &[String]) -> Result<()> {
     };
     let data_dir = plan.config.data_dir.clone();
     let reloader = runtime::Reloader::new(Vec::new(), move || reload().map_err(error::message));
-    let result = runtime::serve_with(plan.config, None, Some(reloader));
+    let result = runtime::serve(plan.config, vec![reloader]);
     if plan.is_ephemeral {
         let _ = std::fs::remove_dir_all(data_dir);
     }
@@ -116,10 +116,11 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     }
     if data_dir.join("raft").is_dir() || data_dir.join("serf").is_dir() {
         let path = data_dir.display();
-        bail!(
+        let error = anyhow!(
             "{path} holds data that Consul wrote, so the server will not start there. While Consul still runs, run `consul \
              snapshot save FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
         );
+        return Err(error.context(serve::InvalidConfig));
     }
     let (cluster, _) = runtime::format(&plan.config, false)?;
     tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data_dir.display());

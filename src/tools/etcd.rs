@@ -40,7 +40,7 @@ pub fn run(args: &[String]) -> Result<()> {
     let mut plan = match build_plan(args) {
         Ok(plan) => plan,
         Err(error) => {
-            match error.downcast::<EarlyExit>()? {
+            match error.downcast::<EarlyExit>().map_err(|error| error.context(serve::InvalidConfig))? {
                 EarlyExit::Help => print!("{}", help()),
                 EarlyExit::Version => {
                     println!("etcd Version: {VERSION}\nquorate {}, in its place", env!("CARGO_PKG_VERSION"))
@@ -61,7 +61,10 @@ pub fn run(args: &[String]) -> Result<()> {
     for (paths, hosts, years) in std::mem::take(&mut plan.certs_to_generate) {
         self_signed::generate(&paths.cert, &paths.key, hosts, years)?;
     }
-    Ok(runtime::serve(plan.config, None)?)
+    match runtime::serve(plan.config, Vec::new()) {
+        Err(runtime::ServeError::Removed) => Ok(()), // etcd exits with status 0, and existing service units rely on that.
+        result => Ok(result?),
+    }
 }
 
 /// Builds the node configuration from etcd flags and the environment. Used by imports.
@@ -118,7 +121,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
         return if plan.force_new_cluster { force_new_cluster::run(plan) } else { Ok(()) };
     }
     if data_dir.join("member/wal").exists() || data_dir.join("member/snap").exists() {
-        return Err(etcd_data_error(plan));
+        return Err(etcd_data_error(plan).context(serve::InvalidConfig));
     }
     if plan.is_joining {
         let (cluster, node) = join::find_cluster(plan)?;

@@ -1,16 +1,17 @@
 //! `quorate serve` runs one node until SIGTERM.
 
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail};
-use quorate_base::Permissions;
 use quorate_observe::audit;
 use quorate_observe::recent_log::{self, LogLine};
 use quorate_runtime as runtime;
 use quorate_runtime::config::{self, Config};
+use quorate_runtime::{ExitStatus, Reloader, ServeError, StartError};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -43,21 +44,44 @@ impl Args {
 
 pub fn run(args: Args) -> Result<()> {
     runtime::use_huge_pages();
-    let (config, warnings) = args.load_config()?;
+    let (config, warnings) = args.load_config().context(InvalidConfig)?;
     init_logging(config.log);
     for warning in warnings {
         tracing::warn!("zoo.cfg: {warning}");
     }
     let initial_config = config.clone();
-    let permissions_source = args.config.clone().map(|file| runtime::PermissionsSource {
-        file,
-        read: Box::new(move || reload_config(&args, &initial_config).map_err(error::message)),
-    });
-    Ok(runtime::serve(config, permissions_source)?)
+    let reloader = args
+        .config
+        .clone()
+        .map(|file| Reloader::new(vec![file], move || reload_config(&args, &initial_config).map_err(error::message)));
+    Ok(runtime::serve(config, reloader.into_iter().collect())?)
+}
+
+/// An error context which shows that a node cannot start until its settings are corrected.
+#[derive(Debug)]
+pub struct InvalidConfig;
+
+impl fmt::Display for InvalidConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("invalid configuration")
+    }
+}
+
+/// Prints the error of a command that runs a node, and returns the exit status of the process.
+pub fn report_exit(result: Result<()>) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    let status = match (error.downcast_ref::<ServeError>(), error.downcast_ref::<StartError>()) {
+        (Some(error), _) => error.exit_status(),
+        (_, Some(error)) => error.exit_status(),
+        _ if error.is::<InvalidConfig>() => ExitStatus::InvalidConfig,
+        _ => ExitStatus::Failure,
+    };
+    eprintln!("quorate: {}", error::message(error));
+    ExitCode::from(status as u8)
 }
 
 /// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
-fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions> {
+fn reload_config(args: &Args, initial_config: &Config) -> Result<()> {
     let (config, _) = args.load_config()?;
     // Reject the reload if the admin address or the TLS settings have changed. A new loopback address would grant all permissions
     // by default, while the admin port still listens on the old address.
@@ -70,10 +94,11 @@ fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions> {
     if let Some(filter) = LOG_FILTER.get() {
         filter.reload(targets(config.log))?;
     }
+    initial_config.permissions.replace(config.permissions.current());
     tracing::info!(
         "the configuration was reloaded: admin permissions and the log level apply now, all other settings after a restart"
     );
-    Ok(config.permissions)
+    Ok(())
 }
 
 /// The handle for changing the log level at run time.

@@ -36,6 +36,8 @@ struct Connection {
     /// The download on this connection, for the audit log: its client, its request line and its length.
     download: RefCell<Option<(Client, String, u64)>>,
     downloaded_bytes: Cell<u64>,
+    /// Whether the connection has ended after it sent all its output.
+    is_flushed: Cell<bool>,
 }
 
 /// Serves requests until the client closes the connection, or `permit` expires.
@@ -60,8 +62,8 @@ pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: 
 }
 
 async fn serve_http(server: Rc<Server>, permit: Permit, client: Client, stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let connection =
-        Rc::new(Connection { server, permit, client, download: RefCell::default(), downloaded_bytes: Cell::new(0) });
+    let (download, downloaded_bytes, is_flushed) = Default::default();
+    let connection = Rc::new(Connection { server, permit, client, download, downloaded_bytes, is_flushed });
     let http = http1::Builder::new()
         .max_buf_size(REQUEST_BYTES_MAX)
         .max_header_size(REQUEST_BYTES_MAX)
@@ -69,12 +71,18 @@ async fn serve_http(server: Rc<Server>, permit: Permit, client: Client, stream: 
         .half_close(true)
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service_fn(|request| connection.clone().respond(request)));
-    let result = connection.permit.run(http).await;
-    if let Some((client, request_line, length)) = connection.download.take() {
-        let sent = connection.downloaded_bytes.get();
-        // The shutdown fails if the client closes first, which it may do as soon as it has the whole file.
-        let is_flushed = result.is_some_and(|result| result.err().is_none_or(|error| error.is_shutdown()));
-        let result = if is_flushed && sent == length { "done" } else { "failed" };
+    if let Some(result) = connection.permit.run(http).await {
+        // The shutdown fails if the client closes first, which it may do as soon as it has the whole response.
+        connection.is_flushed.set(result.err().is_none_or(|error| error.is_shutdown()));
+    }
+}
+
+impl Drop for Connection {
+    /// Writes the audit line of a download.
+    fn drop(&mut self) {
+        let Some((client, request_line, length)) = self.download.take() else { return };
+        let sent = self.downloaded_bytes.get();
+        let result = if self.is_flushed.get() && sent == length { "done" } else { "failed" };
         client.audit_event(&request_line).log(result, &format!("{sent} of {length} bytes were sent"));
     }
 }
