@@ -8,8 +8,6 @@ mod block;
 mod build;
 mod change;
 pub mod checksum;
-pub mod date;
-pub mod der;
 mod duration;
 mod identity;
 mod ids;
@@ -23,7 +21,6 @@ pub mod work;
 pub use block::{Block, BlockMut, PAGE};
 pub use build::Build;
 pub use change::{MemberChange, MemberInfo, Verdict};
-pub use date::date;
 pub use duration::{parse_duration, parse_duration_or_zero};
 pub use identity::Identity;
 pub use ids::{

@@ -1,10 +1,10 @@
 //! Extracts the subject, expiry and host names of certificates and revocation lists, for display to operators.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_base::der::take_element;
 use rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{ASN1Time, GeneralName, X509Certificate, parse_x509_certificate, parse_x509_crl};
 
 use super::name::format_rfc2253;
 
@@ -20,127 +20,47 @@ pub struct CertInfo {
     pub expires_at: String,
 }
 
-const INTEGER: u8 = 0x02;
-const OCTET_STRING: u8 = 0x04;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xA0;
-const EXTENSIONS: u8 = 0xA3;
-const DNS: u8 = 0x82;
-const IP: u8 = 0x87;
-/// The OID of the `subjectAltName` extension.
-const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1D, 0x11];
-
 pub fn describe_cert(kind: &'static str, file: &Path, certificate: &CertificateDer<'_>) -> CertInfo {
-    let (name, expires_at) = subject_and_expiry(certificate).unwrap_or_default();
-    CertInfo { kind, file: file.to_owned(), name, expires_at }
+    let fields = parse_x509_certificate(certificate).map(|(_, certificate)| {
+        (format_rfc2253(certificate.subject().as_raw()), format_time(certificate.validity().not_after))
+    });
+    let (name, expires_at) = fields.unwrap_or_default();
+    CertInfo { kind, file: file.to_owned(), name: name.unwrap_or_default(), expires_at }
 }
 
-pub fn describe_crl(file: &Path, crl: &[u8]) -> CertInfo {
-    let name = issuer(crl).and_then(format_rfc2253).unwrap_or_default();
-    let expires_at = next_update(crl).unwrap_or_default();
-    CertInfo { kind: "revocation list", file: file.to_owned(), name, expires_at }
+pub fn describe_crl(file: &Path, crl: &[u8]) -> Option<CertInfo> {
+    let (_, crl) = parse_x509_crl(crl).ok()?;
+    let name = format_rfc2253(crl.issuer().as_raw())?;
+    let expires_at = crl.next_update().map(format_time).unwrap_or_default();
+    Some(CertInfo { kind: "revocation list", file: file.to_owned(), name, expires_at })
 }
 
-/// Returns the signed fields of a certificate or revocation list.
-fn signed_fields(mut der: &[u8]) -> Option<&[u8]> {
-    let (SEQUENCE, mut der) = take_element(&mut der)? else { return None };
-    let (SEQUENCE, fields) = take_element(&mut der)? else { return None };
-    Some(fields)
+/// Returns the encoded subject of a certificate.
+pub fn subject(certificate: &[u8]) -> Option<&[u8]> {
+    Some(parse_x509_certificate(certificate).ok()?.1.tbs_certificate.subject.as_raw())
 }
 
-fn subject_and_expiry(certificate: &[u8]) -> Option<(String, String)> {
-    let mut fields = signed_fields(certificate)?;
-    if fields.first() == Some(&VERSION) {
-        take_element(&mut fields)?;
-    }
-    let [_serial, _algorithm, _issuer, mut validity, subject] = take_fields(&mut fields)?;
-    let [_not_before] = take_fields(&mut validity)?;
-    Some((format_rfc2253(subject)?, take_time(&mut validity)?))
+/// Returns the encoded issuer of a revocation list, or `None` if the list is malformed or not of version 2.
+pub fn crl_issuer(crl: &[u8]) -> Option<&[u8]> {
+    let list = parse_x509_crl(crl).ok()?.1.tbs_cert_list;
+    list.version.and(Some(list.issuer.as_raw()))
 }
 
-fn take_fields<'a, const N: usize>(fields: &mut &'a [u8]) -> Option<[&'a [u8]; N]> {
-    let mut values = [&[][..]; N];
-    for value in &mut values {
-        *value = take_element(fields)?.1;
-    }
-    Some(values)
-}
-
-/// Returns the DER name of a revocation list's issuer, or `None` if the list is not of version 2.
-pub fn issuer(crl: &[u8]) -> Option<&[u8]> {
-    let mut fields = signed_fields(crl)?;
-    let (INTEGER, _version) = take_element(&mut fields)? else { return None };
-    let [_algorithm, issuer] = take_fields(&mut fields)?;
-    Some(issuer)
-}
-
-fn next_update(crl: &[u8]) -> Option<String> {
-    let mut fields = signed_fields(crl)?;
-    let [_version, _algorithm, _issuer, _this_update] = take_fields(&mut fields)?;
-    take_time(&mut fields)
-}
-
-/// Converts `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ` to `YYYY-MM-DDThh:mm:ssZ`.
-fn take_time(fields: &mut &[u8]) -> Option<String> {
-    let (kind, digits) = take_element(fields)?;
-    let digits = std::str::from_utf8(digits).ok()?;
-    let digits = match kind {
-        UTC_TIME if digits < "50" => format!("20{digits}"),
-        UTC_TIME => format!("19{digits}"),
-        GENERALIZED_TIME => digits.to_owned(),
-        _ => return None,
-    };
-    let part = |from: usize, to: usize| digits.get(from..to);
-    let (date, clock) = ([part(0, 4)?, part(4, 6)?, part(6, 8)?], [part(8, 10)?, part(10, 12)?, part(12, 14)?]);
-    Some(format!("{}T{}Z", date.join("-"), clock.join(":")))
+fn format_time(time: ASN1Time) -> String {
+    let time = time.to_datetime();
+    format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second())
 }
 
 /// The DNS names and IP addresses among a certificate's alternative names.
-pub fn hosts(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let mut hosts = Vec::new();
-    let Some(mut names) = alt_names(certificate) else { return hosts };
-    while let Some((kind, value)) = take_element(&mut names) {
-        match (kind, value.len()) {
-            (DNS, _) => hosts.extend(std::str::from_utf8(value).ok().map(str::to_owned)),
-            (IP, 4) => hosts.extend(<[u8; 4]>::try_from(value).map(|ip| Ipv4Addr::from(ip).to_string())),
-            (IP, 16) => hosts.extend(<[u8; 16]>::try_from(value).map(|ip| Ipv6Addr::from(ip).to_string())),
-            _ => {}
+pub fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
         }
-    }
-    hosts
-}
-
-fn alt_names<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
-    let mut fields = signed_fields(certificate)?;
-    let mut extensions = loop {
-        if let (EXTENSIONS, mut outer) = take_element(&mut fields)? {
-            break take_element(&mut outer)?.1;
-        }
+        _ => None,
     };
-    loop {
-        let (SEQUENCE, mut extension) = take_element(&mut extensions)? else { return None };
-        let is_alt_name = take_element(&mut extension)?.1 == SUBJECT_ALT_NAME;
-        // The optional `critical` flag may come between the OID and the value.
-        while let Some((kind, mut value)) = take_element(&mut extension) {
-            if is_alt_name && kind == OCTET_STRING {
-                return take_element(&mut value).map(|(_, names)| names);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_shown_in_the_usual_format() {
-        let parse = |kind: u8, text: &[u8]| take_time(&mut &[&[kind, text.len() as u8][..], text].concat()[..]);
-        assert_eq!(parse(UTC_TIME, b"270102030405Z").as_deref(), Some("2027-01-02T03:04:05Z"));
-        assert_eq!(parse(UTC_TIME, b"990102030405Z").as_deref(), Some("1999-01-02T03:04:05Z"));
-        assert_eq!(parse(GENERALIZED_TIME, b"20510102030405Z").as_deref(), Some("2051-01-02T03:04:05Z"));
-        assert_eq!((parse(UTC_TIME, b"27"), parse(INTEGER, b"270102030405Z")), (None, None));
-    }
+    extension.value.general_names.iter().filter_map(host).collect()
 }

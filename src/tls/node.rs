@@ -158,10 +158,11 @@ pub fn insecure_client_config() -> Arc<ClientConfig> {
 /// Returns the identity in a certificate chain that the handshake has verified.
 pub fn identity(chain: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
     let end_entity = chain?.first()?;
-    let mut subject = RootCertStore::empty();
-    let _ = subject.add(end_entity.clone()); // Only parses the subject; this store verifies nothing.
-    let subject = subject.roots.first().and_then(|anchor| name::format_rfc2253(&anchor.subject)).unwrap_or_default();
-    Some(Arc::new(Identity { subject, nodes: node_ids(end_entity), hosts: cert_info::hosts(end_entity) }))
+    let fields = x509_parser::parse_x509_certificate(end_entity)
+        .map(|(_, certificate)| (name::format_rfc2253(certificate.subject().as_raw()), cert_info::hosts(&certificate)));
+    // A certificate that cannot be parsed has no subject and no hosts, so no ACL matches it.
+    let (subject, hosts) = fields.unwrap_or_default();
+    Some(Arc::new(Identity { subject: subject.unwrap_or_default(), nodes: node_ids(end_entity), hosts }))
 }
 
 fn node_ids(certificate: &CertificateDer<'_>) -> Vec<NodeId> {

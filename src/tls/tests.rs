@@ -1,4 +1,4 @@
-//! Tests which certificates in a CA file may issue other certificates.
+//! Tests with generated certificates.
 
 use std::path::Path;
 
@@ -62,5 +62,22 @@ fn only_an_authority_issues_certificates() {
             let is_leaf = issuer_params.is_ca != authority();
             assert_eq!(accepted_by(file.path(), issuer_cert.der(), &key), [true, true, is_leaf], "{case}, itself");
         }
+    }
+}
+
+#[test]
+fn the_subject_hosts_and_expiry_are_read() {
+    let mut params = CertificateParams::new(["node-2.quorate", "10.0.0.2", "::1"].map(String::from)).unwrap();
+    params.distinguished_name.push(DnType::CommonName, "ann");
+    params.distinguished_name.push(DnType::OrganizationName, "a,b");
+    for (year, expires_at) in [(2027, "2027-12-31T00:00:00Z"), (9999, "9999-12-31T00:00:00Z")] {
+        params.not_after = rcgen::date_time_ymd(year, 12, 31);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
+        let info = cert_info::describe_cert("certificate", Path::new(""), &certificate);
+        assert_eq!((&*info.name, &*info.expires_at), ("O=a\\,b,CN=ann", expires_at));
+        let identity = identity(Some(&[certificate])).unwrap();
+        assert_eq!(identity.subject, info.name);
+        assert_eq!(identity.hosts, ["node-2.quorate", "10.0.0.2", "::1"]);
+        assert_eq!(identity.nodes, [quorate_base::NodeId(2)]);
     }
 }

@@ -63,8 +63,7 @@ pub struct TrustStore {
 impl TrustStore {
     pub fn load(ca: &Path, crl: Option<&Path>) -> Result<TrustStore, TlsError> {
         let authorities = load_certificates(ca)?;
-        let roots = super::root_store(ca, &authorities)?;
-        let revocations = crl.map(|file| load_crls(file, ca, &roots).map(|lists| (file.to_owned(), lists)));
+        let revocations = crl.map(|file| load_crls(file, ca, &authorities).map(|lists| (file.to_owned(), lists)));
         let revocations = revocations.transpose()?;
         let crls = || revocations.iter().flat_map(|(_, lists)| lists).cloned();
         let build_error = |error: VerifierBuilderError| tls_error(crl.unwrap_or(ca), error.to_string());
@@ -119,7 +118,7 @@ impl TrustStore {
         let lists = self
             .revocations
             .iter()
-            .flat_map(|(file, lists)| lists.iter().map(|list| cert_info::describe_crl(file, list)));
+            .flat_map(|(file, lists)| lists.iter().filter_map(|list| cert_info::describe_crl(file, list)));
         authorities.chain(lists).collect()
     }
 }
@@ -128,7 +127,7 @@ impl TrustStore {
 fn load_crls(
     file: &Path,
     ca: &Path,
-    roots: &RootCertStore,
+    authorities: &[CertificateDer<'_>],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     use rustls::pki_types::pem::PemObject;
     let bytes =
@@ -143,13 +142,13 @@ fn load_crls(
         return Err(tls_error(file, "it holds no revocation list, neither in PEM form nor in DER"));
     }
     for list in &lists {
-        let issuer = cert_info::issuer(list).ok_or_else(|| {
+        let issuer = cert_info::crl_issuer(list).ok_or_else(|| {
             tls_error(
                 file,
                 "it holds no revocation list of version 2, which openssl makes with `crl_extensions` and a `crlnumber`",
             )
         })?;
-        if !roots.roots.iter().any(|root| *root.subject == *issuer) {
+        if !authorities.iter().any(|authority| cert_info::subject(authority) == Some(issuer)) {
             let (issuer, ca) = (super::name::format_rfc2253(issuer).unwrap_or_default(), ca.display());
             return Err(tls_error(
                 file,

@@ -12,10 +12,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use quorate_base::date;
 use quorate_runtime::config::{self, Config};
 use quorate_runtime::{self as runtime, DataDir, DirError, admin};
 use quorate_tls as tls;
+use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::tools::http::{self, AdminEndpoint};

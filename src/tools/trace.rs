@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use quorate_base::date;
+use quorate_wire::date;
 use serde_json::Value;
 
 use crate::tools::http;
@@ -65,7 +65,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 /// Parses `HH:MM` (today) or `YYYY-MM-DDTHH:MM` into minutes since the Unix epoch.
 fn parse_minute(text: &str, now_ms: u64) -> Option<u64> {
-    let today = &date(now_ms)[..11];
+    let today = &date::format(now_ms)[..11];
     let day = if text.len() == 5 { today } else { "" };
     let (hour, minute) = text.get(text.len().checked_sub(5)?..)?.split_once(':')?;
     if hour.parse::<u8>().ok()? > 23 || minute.parse::<u8>().ok()? > 59 {
@@ -80,7 +80,7 @@ fn format_duration(seconds: &Value) -> String {
 
 /// Formats a batch's timestamp, total latency and longest wait, followed by the duration of each step.
 fn describe_batch(batch: &Value) -> String {
-    let timestamp = date(batch["at_ms"].as_u64().unwrap_or(0)).replace('T', " ");
+    let timestamp = date::format(batch["at_ms"].as_u64().unwrap_or(0)).replace('T', " ");
     let longest = &batch["longest"];
     let step = match longest["step"].as_str().unwrap_or_default() {
         "queue" => "behind earlier batches".to_owned(),

@@ -8,10 +8,12 @@
 //! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`], [`websocket`], [`gzip`] |
 //! | HTTP/2 and gRPC | [`server`], [`client`], [`http2`] (frames), [`hpack`] (headers) |
 //! | protocol buffers | [`protobuf`], [`json`] (the JSON mapping) |
+//! | timestamps | [`date`] |
 //! | Consul's formats | [`hcl`], [`filter`], [`pattern`], [`msgpack`], [`tar`] |
 
 pub mod chunks;
 pub mod client;
+pub mod date;
 pub mod filter;
 pub mod gzip;
 pub mod hcl;

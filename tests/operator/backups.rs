@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use quorate_base::date;
+use quorate_wire::date;
 
 use super::*;
 
@@ -84,9 +84,9 @@ fn the_state_of_an_earlier_time_can_be_restored() {
         args.map(str::to_owned)
     };
     let [earlier, later] = ["earlier", "later"].map(|name| cluster.dir.join(name));
-    run_ok(&replay(&date(cutoff_ms), &earlier));
+    run_ok(&replay(&date::format(cutoff_ms), &earlier));
     run_ok(&replay(&last.to_string(), &later));
-    assert!(run_failing(&replay(&date(cutoff_ms), &earlier)).contains("exists"));
+    assert!(run_failing(&replay(&date::format(cutoff_ms), &earlier)).contains("exists"));
     let unused_path = cluster.dir.join("nowhere");
     assert!(run_failing(&replay("1", &unused_path)).contains("the snapshot is later than batch 1"));
     assert!(run_failing(&replay("999999", &unused_path)).contains("its log ends with batch"));

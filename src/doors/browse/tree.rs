@@ -1,9 +1,9 @@
 //! Pages for a znode's details and for its children.
 
-use quorate_base::date;
 use quorate_realms::tree::acl::{entries, perm};
 use quorate_realms::tree::jute::AclEntry;
 use quorate_realms::tree::{NodeKind, ReadView};
+use quorate_wire::date;
 use serde_json::{Value, json};
 
 use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
@@ -12,7 +12,7 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
     let (node, acl) = tree.node(&query.target)?;
     let stat = node.stat();
     let zxid = |zxid: i64| format!("0x{zxid:x}");
-    let date = |ms: i64| date::date(ms as u64);
+    let date = |ms: i64| date::format(ms as u64);
     Some(json!({
         "kind": kind_name(node.kind()),
         "stat": [

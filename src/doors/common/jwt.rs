@@ -2,7 +2,6 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_base::der;
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use serde_json::Value;
 
@@ -21,10 +20,26 @@ pub static ALGORITHMS: [(&str, &dyn VerificationAlgorithm); 9] = [
 
 /// Extracts the raw public key from a `SubjectPublicKeyInfo`.
 pub fn public_key(info: &[u8]) -> Option<Vec<u8>> {
-    let (_, mut parts) = der::take_element(&mut &info[..])?;
-    der::take_element(&mut parts)?;
-    let (_, bits) = der::take_element(&mut parts)?;
-    Some(bits.get(1..)?.to_vec())
+    let key = yasna::parse_der(info, |reader| {
+        reader.read_sequence(|fields| {
+            let _algorithm = fields.next().read_der()?;
+            fields.next().read_bitvec_bytes()
+        })
+    });
+    key.ok().map(|(bytes, _)| bytes)
+}
+
+/// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to `width` bytes.
+pub fn fixed_width_signature(der: &[u8], width: usize) -> Option<Vec<u8>> {
+    let numbers =
+        yasna::parse_der(der, |reader| reader.collect_sequence_of(|number| number.read_bigint_bytes())).ok()?;
+    let mut out = Vec::new();
+    for (number, _) in &numbers {
+        let number = &number[number.len().saturating_sub(width)..]; // Strip DER's leading zero.
+        out.resize(out.len() + width - number.len(), 0);
+        out.extend_from_slice(number);
+    }
+    Some(out)
 }
 
 /// A token that has not been verified.

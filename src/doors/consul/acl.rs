@@ -1,12 +1,12 @@
 //! `/v1/acl/`: policies, roles and tokens.
 
-use quorate_base::date;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::fields::FieldReader;
 use quorate_realms::catalog::ops::{Op, OpResult, Verb};
 use quorate_realms::catalog::records::{Grant, Id};
 use quorate_realms::catalog::topics::{Notification, Topic};
 use quorate_realms::catalog::{ACL_NOT_FOUND, State, format_uuid};
+use quorate_wire::date;
 use serde_json::{Map, Value, json};
 
 use crate::config::AclMode;
@@ -50,10 +50,10 @@ pub fn put_record(out: &mut Vec<u8>, kind: AclKind, id: &Id, grant: &Grant<'_>, 
         }
     }
     if grant.expires_ms > 0 {
-        object.text("ExpirationTime", &date::date(grant.expires_ms));
+        object.text("ExpirationTime", &date::format(grant.expires_ms));
     }
     if kind == AclKind::Token {
-        object.text("CreateTime", &date::date(grant.created_ms));
+        object.text("CreateTime", &date::format(grant.created_ms));
     }
     object.number("CreateIndex", grant.create);
     object.number("ModifyIndex", grant.modify);

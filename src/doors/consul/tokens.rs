@@ -1,6 +1,5 @@
 //! `/v1/acl/token` and related endpoints, including the ACL bootstrap.
 
-use quorate_base::date;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::fields::FieldReader;
 use quorate_realms::catalog::ops::{Op, OpResult, Verb};
@@ -8,6 +7,7 @@ use quorate_realms::catalog::records::{Grant, Id};
 use quorate_realms::catalog::rules::{Access, Resource};
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{ACL_NOT_FOUND, State, format_uuid};
+use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::acl::{parse_request, put_record, resolve_links, respond_with_record};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_base::{der, parse_duration};
-use quorate_door::jwt::{Token, public_key};
+use quorate_base::parse_duration;
+use quorate_door::jwt::{Token, fixed_width_signature, public_key};
 use ring::hmac;
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
@@ -170,7 +170,11 @@ impl Jwt {
             Key::Pair { private, .. } => {
                 let (key, scheme) = private.as_ref()?;
                 let signature = key.choose_scheme(&[*scheme])?.sign(text.as_bytes()).ok()?;
-                if self.method.starts_with("ES") { der_to_fixed_width(&signature, self.method)? } else { signature }
+                match self.method {
+                    "ES256" => fixed_width_signature(&signature, 32)?,
+                    "ES384" => fixed_width_signature(&signature, 48)?,
+                    _ => signature,
+                }
             }
         };
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)).into_bytes())
@@ -199,20 +203,6 @@ fn parse_claims(claims: &Value) -> Option<Claims> {
     };
     let username = claims["username"].as_str()?.to_owned();
     Some(Claims { username, revision: claims["revision"].as_f64()? as u64, expires_s })
-}
-
-/// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to the width of the curve.
-fn der_to_fixed_width(signature: &[u8], method: &str) -> Option<Vec<u8>> {
-    let width = if method == "ES256" { 32 } else { 48 };
-    let (_, mut numbers) = der::take_element(&mut &signature[..])?;
-    let mut out = Vec::new();
-    for _ in 0..2 {
-        let (_, number) = der::take_element(&mut numbers)?;
-        let number = &number[number.len().saturating_sub(width)..]; // Strip DER's leading zero.
-        out.resize(out.len() + width - number.len(), 0);
-        out.extend_from_slice(number);
-    }
-    Some(out)
 }
 
 impl fmt::Debug for Jwt {

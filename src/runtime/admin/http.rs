@@ -4,11 +4,11 @@ use std::borrow::Cow;
 
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use hyper::http::request::Parts;
-use quorate_base::date;
 use quorate_doors::probe::CHECK_HEADER;
 use quorate_observe::MetricsWriter;
 use quorate_pipeline::message::{AdminResponse, Status};
 use quorate_tls::CertInfo;
+use quorate_wire::date;
 use serde_json::json;
 
 use crate::admin::members;

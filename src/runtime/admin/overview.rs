@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use quorate_base::{Member, NodeId, Role, date, host_of};
+use quorate_base::{Member, NodeId, Role, host_of};
+use quorate_wire::date;
 use serde_json::{Value, json};
 
 use super::findings::{self, Finding};
@@ -87,7 +88,7 @@ impl Backend {
         Ok(cluster_json(
             Some(status.node.0.into()),
             &statuses,
-            &date::date(clock::wall_ms() + findings::EXPIRY_WARNING_MS),
+            &date::format(clock::wall_ms() + findings::EXPIRY_WARNING_MS),
         ))
     }
 }

@@ -8,9 +8,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use quorate_base::{Nanos, date, parse_duration};
+use quorate_base::{Nanos, parse_duration};
 use quorate_journal::snapshot::Trailer;
 use quorate_runtime as runtime;
+use quorate_wire::date;
 
 use super::save;
 use crate::tools::nodes::AdminTargets;
@@ -119,7 +120,7 @@ fn name_prefix(trailer: &Trailer) -> String {
 
 /// Returns the file name for a backup. The names of one cluster sort chronologically.
 fn backup_name(trailer: &Trailer, now_ms: u64) -> String {
-    let date: String = date(now_ms)[..19].chars().filter(char::is_ascii_alphanumeric).collect();
+    let date: String = date::format(now_ms)[..19].chars().filter(char::is_ascii_alphanumeric).collect();
     format!("{}{date}Z-{}.snapshot", name_prefix(trailer), trailer.index)
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::ports::{BlockingDisk, File};
-use quorate_base::{Block, BlockMut, Index, date};
+use quorate_base::{Block, BlockMut, Index};
 use quorate_journal::message::Base;
 use quorate_journal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, snapshot};
 use quorate_pipeline::{checkpoints, snapshot_files};
@@ -17,6 +17,7 @@ use quorate_realms::machine::ApplyResult;
 use quorate_realms::{ApplyContext, Effects, Machine};
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_state::Command;
+use quorate_wire::date;
 
 use super::publish;
 use super::standalone::{self, StandaloneFile};
@@ -92,7 +93,7 @@ pub fn run(args: &Args) -> Result<()> {
         args.to.display(),
         last.base.index,
         last.base.epoch,
-        last.wall_ms.map(|ms| format!(", written at {}", date(ms))).unwrap_or_default(),
+        last.wall_ms.map(|ms| format!(", written at {}", date::format(ms))).unwrap_or_default(),
         last.base.index.0 - base.index.0,
         args.file.as_ref().map_or(format!("batch {}", base.index), |file| file.display().to_string())
     );
@@ -170,7 +171,7 @@ fn replay(
             bail!("the snapshot is later than batch {target}: it ends with {}", base.index);
         }
         Some(ReplayTarget::Time(target)) if snapshot_time.is_some_and(|snapshot_time| snapshot_time > target) => {
-            let snapshot_time = date(snapshot_time.unwrap_or_default());
+            let snapshot_time = date::format(snapshot_time.unwrap_or_default());
             bail!("the snapshot is later than that: it was taken at {snapshot_time}; begin with an older one");
         }
         Some(ReplayTarget::Batch(target)) if target > log.last_index() => {

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use quorate_base::{Nanos, date};
+use quorate_base::Nanos;
 use quorate_observe::SharedHistogram;
 use quorate_realms::catalog::State;
+use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -122,7 +123,7 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
     });
     let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
     let interval = INTERVAL.0 / 1_000_000;
-    let timestamp = date(now_ms / interval * interval)[..19].replace('T', " ");
+    let timestamp = date::format(now_ms / interval * interval)[..19].replace('T', " ");
     let report = json!({
         "Timestamp": format!("{timestamp} +0000 UTC"), "Gauges": gauges, "Points": [], "Counters": [],
         "Samples": samples.unwrap_or_default(),

@@ -2,11 +2,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_base::date;
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Grant, Id};
+use quorate_wire::date;
 use quorate_wire::msgpack::{Value, put_json, put_map_header, put_raw};
 use serde_json::{Map, Value as Json};
 

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
-use quorate_base::date;
 use quorate_door::ClusterView;
 use quorate_realms::Member;
 use quorate_realms::core::Announcement;
 use quorate_realms::v2::ActionCounts;
 use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
+use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::codec::records::{Header, member_id};
@@ -118,7 +118,7 @@ fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     }
     if node.expires_at > 0 {
         let ttl_s = node.expires_at.saturating_sub(now).div_ceil(1_000_000_000);
-        let _ = write!(out, ",\"expiration\":\"{}\"", date(node.expires_ms));
+        let _ = write!(out, ",\"expiration\":\"{}\"", date::format(node.expires_ms));
         if ttl_s > 0 {
             let _ = write!(out, ",\"ttl\":{ttl_s}");
         }
