@@ -4,6 +4,7 @@
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
+use tracing::Instrument;
 
 use crate::shared::{LeaderState, Result, Shared, ms};
 use crate::{commands, fence, follow, leases, load, reverse_replication, verification};
@@ -102,8 +103,10 @@ async fn run_modes(shared: &Shared) {
                 ..LeaderState::default()
             };
         }
-        tracing::info!("move: {}", crate::report::phase_name(shared.move_state().phase));
-        or(shared.wait_until(|| current_mode(shared) != current), run_mode(shared, current)).await;
+        let phase = crate::report::phase_name(shared.move_state().phase);
+        tracing::info!("move: {phase}");
+        let span = tracing::error_span!("move", %phase);
+        or(shared.wait_until(|| current_mode(shared) != current), run_mode(shared, current)).instrument(span).await;
     }
 }
 

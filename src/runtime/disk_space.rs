@@ -98,7 +98,7 @@ pub fn watch(config: &Config, params: Params, volume: Arc<VolumeStats>) -> io::R
         ));
     };
     refresh();
-    std::thread::Builder::new().name("room".into()).spawn(move || {
+    crate::threads::spawn("disk-space", move || {
         loop {
             std::thread::sleep(MEASURE_INTERVAL);
             refresh();

@@ -34,7 +34,7 @@ impl FileWorker {
     pub fn start(dir: Arc<DataDir>, waker: Arc<LoopWaker>) -> std::io::Result<FileWorker> {
         let (jobs, inbox) = channel();
         let (outbox, result) = channel();
-        std::thread::Builder::new().name("slow".into()).spawn(move || {
+        crate::threads::spawn("files", move || {
             let mut shrinking: VecDeque<(u64, ShrinkingFile)> = VecDeque::new();
             loop {
                 let job = match shrinking.is_empty() {

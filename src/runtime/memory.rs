@@ -75,7 +75,7 @@ pub fn reexec_command() -> Command {
 /// Starts the thread that prefaults new heap memory. `check_heap_growth` wakes it.
 pub fn start_prefault_thread() -> std::io::Result<()> {
     HEAP_END.store(heap_end(), Ordering::Release);
-    let thread = std::thread::Builder::new().name("memory".into()).spawn(prefault_loop)?;
+    let thread = crate::threads::spawn("prefault", prefault_loop)?;
     let _ = PREFAULT_THREAD.set(thread.thread().clone());
     Ok(())
 }

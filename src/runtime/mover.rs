@@ -19,7 +19,7 @@ use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
-use crate::{LoopWaker, clock, random};
+use crate::{LoopWaker, clock, random, threads};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.
@@ -88,7 +88,7 @@ impl PreparedMover {
             let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
             Driver { mover, shared: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
         };
-        std::thread::Builder::new().name("mover".into()).spawn(run).map(drop)
+        threads::spawn("mover", run).map(drop)
     }
 }
 
@@ -187,7 +187,7 @@ impl Driver {
                     let _ = sender.send((link, connect(&config, &config.source.servers[server], is_grpc)));
                     waker.wake();
                 };
-                if let Err(error) = std::thread::Builder::new().name("dial".into()).spawn(dial) {
+                if let Err(error) = threads::spawn("dial", dial) {
                     let _ = self.dial_results.0.send((link, Err(error)));
                 }
             }

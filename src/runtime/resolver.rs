@@ -27,7 +27,7 @@ impl Resolver {
     pub fn start() -> io::Result<Resolver> {
         let cache = Arc::new(AddressCache::default());
         let thread_cache = cache.clone();
-        std::thread::Builder::new().name("names".into()).spawn(move || {
+        crate::threads::spawn("resolver", move || {
             loop {
                 thread_cache.refresh();
             }

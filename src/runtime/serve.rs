@@ -25,6 +25,8 @@ use crate::{DataDir, FileDisk, admin, blocker_files, disk_space, start, threads}
 
 /// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and when one of its files changes.
 pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeError> {
+    // Spans have the level `error`, so that they also annotate the log of a node that records only errors.
+    let _span = tracing::error_span!("node", id = %config.node).entered();
     threads::block_signals();
     let runtime = start::check_host(&config)?;
     let security = Security::load(&config, reloaders)?;
@@ -55,6 +57,7 @@ struct Storage {
 impl Storage {
     /// Recovers the journal. Never formats a missing one, because a lost directory may have held votes and acknowledged writes.
     fn recover(config: &Config, dir: DataDir) -> Result<Storage, StartError> {
+        let _span = tracing::error_span!("recovery").entered();
         let dir = Arc::new(dir);
         // Use a temporary `FileDisk`, because opening the log waits until no file is open for writing.
         let params = disk_space::for_existing_directory(config, &mut FileDisk::new(dir.clone()))?.params();

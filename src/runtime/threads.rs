@@ -80,9 +80,10 @@ impl LoopThreads {
     }
 }
 
-/// Starts a named thread.
+/// Starts a named thread, which runs in its own span below the current one.
 pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
-    std::thread::Builder::new().name(name.into()).spawn(body)
+    let span = tracing::error_span!("thread", %name);
+    std::thread::Builder::new().name(name.into()).spawn(move || span.in_scope(body))
 }
 
 /// Stops the node as an operator would, by sending SIGTERM to this process.

@@ -13,6 +13,7 @@ use quorate_pipeline::peer::AdminQuery;
 use serde_json::{Value, json};
 use tokio::task::spawn_local;
 use tokio::time;
+use tracing::Instrument;
 
 use super::download::Download;
 use super::http::{self, Reply, Request};
@@ -43,6 +44,8 @@ pub struct Client {
 /// An authorized request.
 pub struct Job {
     route: Route,
+    /// The name in `ENDPOINTS`. In contrast to the request line, it contains no text from the client.
+    endpoint: &'static str,
     /// `None` for a public endpoint.
     permission: Option<Permission>,
     pub request_line: String,
@@ -193,14 +196,16 @@ impl Server {
                 }
             });
         }
-        let permission = route_match.permission;
-        Ok(Job { route: route_match.into_route()?, permission, request_line })
+        let (endpoint, permission) = (route_match.name, route_match.permission);
+        Ok(Job { route: route_match.into_route()?, endpoint, permission, request_line })
     }
 
     /// Executes a job. Writes the audit line of a privileged one, unless it starts a download.
     pub async fn run(&self, job: Job, client: &Client) -> Outcome {
         let is_privileged = job.is_privileged();
-        let outcome = self.execute(job.route, &job.request_line, client).await.unwrap_or_else(Outcome::Reply);
+        let span = tracing::error_span!("request", endpoint = job.endpoint);
+        let outcome =
+            self.execute(job.route, &job.request_line, client).instrument(span).await.unwrap_or_else(Outcome::Reply);
         if is_privileged && let Outcome::Reply(reply) = &outcome {
             client.audit_event(&job.request_line).log(audit_result(reply.code.into()), &reply.error_text());
         }

@@ -57,7 +57,7 @@ impl DiskWorkers {
         let mut workers = DiskWorkers { shared, threads: Vec::new() };
         for _ in 0..WORKER_COUNT {
             let shared = workers.shared.clone();
-            let thread = std::thread::Builder::new().name("disk".into()).spawn(move || shared.run_worker())?;
+            let thread = crate::threads::spawn("disk", move || shared.run_worker())?;
             workers.threads.push(thread);
         }
         Ok(workers)

@@ -65,9 +65,9 @@ impl<'a> Node<'a> {
             let (from, to) = (from.loop_index(loops), to.loop_index(loops));
             if from == to { noop_waker() } else { wakers[to].clone() }
         };
-        let (mut core, edge_channels, admin_channels) =
-            CoreStages::with_wakers(clock::now(), journal, &mut disk, &tuning, edge_count, waker)
-                .map_err(|error| journal_error(config, error))?;
+        let (mut core, edge_channels, admin_channels) = tracing::error_span!("recovery")
+            .in_scope(|| CoreStages::with_wakers(clock::now(), journal, &mut disk, &tuning, edge_count, waker))
+            .map_err(|error| journal_error(config, error))?;
 
         let dir_key = dir.key()?.map(Arc::new);
         core.set_signing_key(dir_key.clone(), random_bytes());
