@@ -42,6 +42,10 @@ fn serve(program: &[&str], data: &Path, extra_args: &[&str]) -> Command {
 
 /// Returns the error output of a command that must fail soon, with exit status 1.
 fn expect_failure(command: &mut Command) -> String {
+    expect_exit(1, command)
+}
+
+fn expect_exit(status: i32, command: &mut Command) -> String {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     if poll_until(TIMEOUT, || child.try_wait().unwrap()).is_none() {
         child.kill().unwrap();
@@ -50,7 +54,7 @@ fn expect_failure(command: &mut Command) -> String {
     }
     let output = child.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{command:?}: {stderr}");
+    assert_eq!(output.status.code(), Some(status), "{command:?}: {stderr}");
     assert!(!stderr.contains("panicked"), "{stderr}");
     stderr
 }
@@ -93,8 +97,56 @@ fn a_port_or_directory_in_use_is_reported() {
     std::fs::write(&file, "no directory").unwrap();
     assert_contains(&expect_failure(&mut serve(&[QUORATE], &file, &[])), &["file", "--data"]);
     let missing = tmp.path().join("missing.toml");
-    let stderr = expect_failure(&mut serve(&[QUORATE], &data, &["--config", missing.to_str().unwrap()]));
+    let stderr = expect_exit(2, &mut serve(&[QUORATE], &data, &["--config", missing.to_str().unwrap()]));
     assert_contains(&stderr, &["missing.toml", "--config"]);
+}
+
+fn format(data: &Path, args: &[&str]) {
+    let output = Command::new(QUORATE).args(["format", "--data"]).arg(data).args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn an_invalid_configuration_exits_with_status_2() {
+    let tmp = temp_dir();
+    let data = tmp.path().join("data");
+    assert_contains(&expect_exit(2, &mut serve(&[QUORATE], &data, &["--node", "0"])), &["not a valid id"]);
+    assert_contains(&expect_exit(2, &mut serve(&[QUORATE], &data, &[])), &["quorate format"]);
+    format(&data, &[]);
+    assert_contains(&expect_exit(2, &mut serve(&[QUORATE], &data, &["--node", "2"])), &["belongs to node 1"]);
+    expect_exit(2, Command::new(QUORATE).args(["etcd", "--heartbeat-interval=often"]));
+    expect_exit(2, Command::new(QUORATE).args(["consul", "agent", "-server", "-config-file=missing.hcl"]));
+}
+
+#[test]
+fn damaged_data_exits_with_status_3() {
+    let tmp = temp_dir();
+    let data = tmp.path().join("data");
+    format(&data, &[]);
+    // Damage every copy of the superblock.
+    let mut superblock = std::fs::read(data.join("super")).unwrap();
+    superblock.iter_mut().skip(100).step_by(512).for_each(|byte| *byte ^= 0xff);
+    std::fs::write(data.join("super"), superblock).unwrap();
+    assert_contains(&expect_exit(3, &mut serve(&[QUORATE], &data, &[])), &["damaged"]);
+    expect_exit(3, Command::new(QUORATE).args(["etcd", "--data-dir"]).arg(&data));
+}
+
+#[test]
+fn a_removed_member_exits_with_status_4() {
+    let tmp = temp_dir();
+    let members = format!("1={},2={}", free_port(), free_port());
+    let [(_first, admin), (mut second, _)] = ["1", "2"].map(|node| {
+        let (data, admin, cluster) = (tmp.path().join(node), free_port().to_string(), "1".repeat(32));
+        let args = ["--node", node, "--members", &members, "--cluster", &cluster, "--admin", &admin];
+        format(&data, &args);
+        let child = serve(&[QUORATE], &data, &args).arg("--exit-on-removal").stderr(Stdio::null()).spawn().unwrap();
+        (ChildGuard(child), admin)
+    });
+    let status = poll_until(TIMEOUT, || {
+        Command::new(QUORATE).args(["member", "remove", "2", "--admin", &admin]).output().unwrap();
+        second.0.try_wait().unwrap()
+    });
+    assert_eq!(status.expect("the removed node still runs").code(), Some(4));
 }
 
 #[test]
@@ -122,7 +174,7 @@ fn a_file_system_without_direct_writes_is_reported() {
     if !mounted.is_ok_and(|status| status.success()) {
         return println!("skipped: mounting takes root");
     }
-    let stderr = std::panic::catch_unwind(|| expect_failure(&mut serve(&[QUORATE], &mount_point.join("data"), &[])));
+    let stderr = std::panic::catch_unwind(|| expect_exit(2, &mut serve(&[QUORATE], &mount_point.join("data"), &[])));
     assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
     assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
 }
