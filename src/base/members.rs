@@ -28,13 +28,14 @@ impl Member {
         Member { id, incarnation, role, address: address.into(), key: None }
     }
 
-    /// Whether `address` is a well-formed `host:port`. The host name is not resolved.
+    /// Whether `address` is a well-formed `host:port` that the encodings can store. The host name is not resolved.
     pub fn is_valid_address(address: &str) -> bool {
         let is_host_char = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         let is_hostname = address.rsplit_once(':').is_some_and(|(host, port)| {
             (1..250).contains(&host.len()) && host.bytes().all(is_host_char) && port.parse::<u16>().is_ok()
         });
-        is_hostname || address.parse::<std::net::SocketAddr>().is_ok()
+        // The encodings store the length in one byte, and a port may have any number of leading zeros.
+        address.len() <= usize::from(u8::MAX) && (is_hostname || address.parse::<std::net::SocketAddr>().is_ok())
     }
 
     /// Whether this incarnation of the node is the member.
@@ -351,6 +352,19 @@ mod tests {
         {
             assert_eq!(host_of(address), host);
             assert!(rustls::pki_types::ServerName::try_from(host_of(address)).is_ok(), "{address}");
+        }
+    }
+
+    #[test]
+    fn every_valid_address_survives_the_encoding() {
+        for host in ["a", "10.0.0.1", "[::1]"] {
+            let addresses = (1..600).map(|digits| format!("{host}:{:0digits$}", 1));
+            for address in addresses.filter(|address| Member::is_valid_address(address)) {
+                let config = Membership::new(vec![Member::new(NodeId(1), Incarnation(1), Role::Voter, address)]);
+                let mut bytes = Vec::new();
+                config.encode(&mut bytes);
+                assert_eq!(Membership::decode(&mut &bytes[..]), Some(config));
+            }
         }
     }
 
