@@ -25,7 +25,7 @@ impl Build {
 
     /// Reads the version from the start of `bytes`.
     pub fn from_bytes(bytes: &[u8]) -> Build {
-        Build(bytes[..Build::LENGTH].try_into().expect("just cut to length"))
+        Build(bytes[..Build::LENGTH].try_into().expect("the slice has this length"))
     }
 }
 

@@ -26,8 +26,8 @@ pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, String> {
     while !rest.is_empty() {
         let number_len = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
         let (number, tail) = rest.split_at(number_len);
-        let unit = tail.len() - tail.trim_start_matches(|c: char| c.is_alphabetic()).len();
-        let (unit, tail) = tail.split_at(unit);
+        let unit_len = tail.len() - tail.trim_start_matches(|c: char| c.is_alphabetic()).len();
+        let (unit, tail) = tail.split_at(unit_len);
         let unit_nanos = match unit {
             "ns" => 1,
             "us" | "µs" => 1_000,

@@ -31,7 +31,7 @@ impl Identity {
             match (std::mem::take(&mut is_escaped), c) {
                 (false, '\\') => is_escaped = true,
                 (false, ',' | '+') => parts.push(String::new()),
-                _ => parts.last_mut().expect("there is always one").push(c),
+                _ => parts.last_mut().expect("`parts` is never empty").push(c),
             }
         }
         let name = parts.iter().find_map(|part| part.strip_prefix("CN="))?;

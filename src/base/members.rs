@@ -153,9 +153,9 @@ impl Membership {
         if count == 0 {
             return Index(0);
         }
-        let match_index = &mut indexes[..count];
-        match_index.sort_unstable();
-        match_index[count - self.majority()]
+        let indexes = &mut indexes[..count];
+        indexes.sort_unstable();
+        indexes[count - self.majority()]
     }
 
     /// Returns a copy that contains `member`, replacing any member with the same id.
@@ -399,7 +399,7 @@ mod tests {
         );
         assert!(three_voters.is_voter(old) && !three_voters.contains(new));
         let swapped = three_voters.with_member(replacement.clone());
-        assert!(!swapped.can_follow(&three_voters), "one lost and one gained are two");
+        assert!(!swapped.can_follow(&three_voters), "a replacement is two changes");
         let learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
         assert!(learner.can_follow(&three_voters) && swapped.can_follow(&learner));
     }

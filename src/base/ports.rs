@@ -140,7 +140,7 @@ pub trait Net {
     fn abort(&mut self, conn: ConnId) {
         self.close(conn);
     }
-    /// Notes that the client has shown valid credentials. A full connection table evicts other clients first.
+    /// Records that the client has presented valid credentials. A full connection table evicts other clients first.
     fn mark_authenticated(&mut self, _conn: ConnId) {}
     /// Returns the memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An empty `Bytes`
     /// event signals that this amount has grown.

@@ -164,8 +164,8 @@ pub(crate) trait Calls {
         }
         while let Some(from) = result.next.take() {
             if range.sort == Sort::Key {
-                let end = if is_descending { &mut range.end } else { &mut range.key };
-                *end = from;
+                let bound = if is_descending { &mut range.end } else { &mut range.key };
+                *bound = from;
                 // Once the limit is reached, request one more key to learn whether the range has more.
                 range.limit = if limit == 0 { 0 } else { (limit - result.kvs.len()).max(1) as u32 };
             } else {

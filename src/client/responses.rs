@@ -187,9 +187,9 @@ fn parse_txn(request: &Txn, node: usize, reply: &Reply<'_>) -> Result<Outcome, E
 pub fn parse_lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
     let body = reply.body;
     let tail = body.get(32..).ok_or(MALFORMED_REPLY)?;
-    let next = (read_u64(body, 24)? >> 32) as usize;
+    let next_len = (read_u64(body, 24)? >> 32) as usize;
     let (records, next) =
-        tail.split_at_checked(tail.len().checked_sub(next).ok_or(MALFORMED_REPLY)?).ok_or(MALFORMED_REPLY)?;
+        tail.split_at_checked(tail.len().checked_sub(next_len).ok_or(MALFORMED_REPLY)?).ok_or(MALFORMED_REPLY)?;
     let keys = Record::decode_all(records).map(|record| record.key.to_vec()).collect();
     let lease =
         Lease { lease: read_u64(body, 0)?, granted_s: read_u64(body, 8)?, remaining_ms: read_u64(body, 16)?, keys };

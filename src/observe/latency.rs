@@ -11,7 +11,7 @@ const PUBLISH_INTERVAL: Nanos = Nanos(100_000_000);
 /// Creates a histogram with two significant digits: values are accurate to 1 %, and it takes 20 KiB. Its upper bound is one
 /// minute, which is longer than any request waits.
 fn new_histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("sane bounds")
+    Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid")
 }
 
 /// The published copy of a [`Latency`] histogram, in nanoseconds.
@@ -70,7 +70,7 @@ impl Latency {
     fn try_publish(&mut self, now: Nanos) -> Nanos {
         self.next_publish = now.plus(PUBLISH_INTERVAL);
         if let Ok(mut published) = self.published.0.try_lock() {
-            published.add(&self.unpublished).expect("the same bounds");
+            published.add(&self.unpublished).expect("all histograms have the same bounds");
             self.unpublished.reset();
             return Nanos::MAX;
         }

@@ -9,16 +9,16 @@ mod buckets;
 mod counter;
 mod latency;
 pub mod recent_log;
-mod spans;
 mod text;
 mod throttle;
 mod traces;
+mod tracker;
 
 pub use audit::{Audit, AuditEvent};
 pub use buckets::Buckets;
 pub use counter::{Counter, Kind, LoopCounters, Metric};
 pub use latency::{Latency, SharedHistogram};
-pub use spans::LatencyTracker;
 pub use text::MetricsWriter;
 pub use throttle::Throttle;
 pub use traces::{Step, Trace, TraceQuery, Traces};
+pub use tracker::LatencyTracker;

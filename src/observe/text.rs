@@ -156,7 +156,7 @@ mod tests {
         let mut text = MetricsWriter::default();
         let metric = Metric { name: "sleeps", help: "Times.", kind: Kind::Total, value: 3 };
         text.metric("loop", metric, &[("loop", "a\"b")]);
-        text.gauge("epoch", "Reign.", &[], 7);
+        text.gauge("epoch", "The epoch.", &[], 7);
         text.metric("loop", Metric { value: 4, ..metric }, &[("loop", "c")]);
         let mut latency = Latency::default();
         latency.record_n(Nanos(2_000_000), 10);
@@ -165,7 +165,7 @@ mod tests {
         let text = text.finish();
         let expected = "# HELP quorate_loop_sleeps_total Times.\n# TYPE quorate_loop_sleeps_total counter\n\
                       quorate_loop_sleeps_total{loop=\"a\\\"b\"} 3\nquorate_loop_sleeps_total{loop=\"c\"} 4\n\
-                      # HELP quorate_epoch Reign.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
+                      # HELP quorate_epoch The epoch.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
                       # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
         assert!(text.starts_with(expected), "{text}");
         let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"zk\",le=\"{le}\"}}");

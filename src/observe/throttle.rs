@@ -134,13 +134,17 @@ mod tests {
             throttle.record_line(now, kind, ip(from), || format!("{kind} {from}")).map(str::to_owned)
         };
         assert_eq!(record(secs(0), 1, "10.0.0.1"), Some("1 10.0.0.1".into()));
-        assert_eq!(record(secs(1), 1, "::ffff:10.0.0.1"), None, "the same address in other words");
+        assert_eq!(record(secs(1), 1, "::ffff:10.0.0.1"), None, "an IPv4-mapped address is the same source");
         assert_eq!(record(secs(1), 2, "10.0.0.1"), Some("2 10.0.0.1".into()));
         assert_eq!(record(secs(2), 1, "fd00::1"), Some("1 fd00::1".into()));
-        assert_eq!(record(secs(2), 1, "fd00::2"), None, "one host can have both");
+        assert_eq!(record(secs(2), 1, "fd00::2"), None, "both are in one /64");
         assert_eq!(flush(&mut throttle, secs(59)), []);
         assert_eq!(flush(&mut throttle, secs(60)), [("1 10.0.0.1".into(), 1)]);
-        assert_eq!(throttle.record_line(secs(61), 1, ip("10.0.0.1"), String::new), None, "the count was a line");
+        assert_eq!(
+            throttle.record_line(secs(61), 1, ip("10.0.0.1"), String::new),
+            None,
+            "the report has started a new window"
+        );
         assert_eq!(flush(&mut throttle, secs(62)), [("1 fd00::1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(200)), [("1 10.0.0.1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(300)), []);
@@ -171,6 +175,6 @@ mod tests {
         let logged = (0..100_000).filter(|&source| throttle.record(Nanos(source), "bad", source).is_some()).count();
         assert_eq!(logged, SOURCES_MAX + 1);
         assert_eq!(throttle.lines.len(), SOURCES_MAX + 1);
-        assert_eq!(throttle.record(WINDOW.plus(WINDOW), "bad", 5), Some(0), "their minute is over");
+        assert_eq!(throttle.record(WINDOW.plus(WINDOW), "bad", 5), Some(0), "the windows have ended");
     }
 }

@@ -72,7 +72,7 @@ impl Trace {
         let commit_step = if self.is_leader { last_ack.map_or(Step::Disk, |(step, _)| step) } else { Step::Leader };
         let apply_time = self.applied_after.unwrap_or_default().since(commit_time);
         let steps = [(Step::Queue, self.queue_time), (commit_step, commit_time), (Step::Apply, apply_time)];
-        steps.into_iter().max_by_key(|(_, elapsed)| *elapsed).expect("there are three")
+        steps.into_iter().max_by_key(|(_, elapsed)| *elapsed).expect("`steps` is not empty")
     }
 }
 

@@ -50,7 +50,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
 use crate::config::SharedPermissions;
-use crate::keys::KeyRing;
+use crate::key_ring::KeyRing;
 use crate::reload::ReloadErrors;
 use crate::waker::LoopWaker;
 

@@ -63,7 +63,7 @@ impl Pool {
 
 #[derive(Default)]
 pub struct ClientTable {
-    /// The number of free places whose connections are never evicted.
+    /// The number of free slots whose connections are never evicted.
     free_protected: usize,
     anonymous: Pool,
     authenticated: Pool,
@@ -98,7 +98,7 @@ impl ClientTable {
 
     /// Removes and returns the connection that a new one evicts.
     pub fn evict(&mut self) -> Option<ConnId> {
-        // Anonymous connections keep a quarter of the shared places, because new clients need time to log in.
+        // Anonymous connections keep a quarter of the shared slots, because new clients need time to log in.
         let pool = match self.authenticated.entries.len() > 3 * self.anonymous.entries.len() {
             true => &mut self.authenticated,
             false => &mut self.anonymous,

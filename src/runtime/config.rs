@@ -282,8 +282,8 @@ impl Args {
                 }
             }
         }
-        let [see, operate, read_all] = subjects.map(|names| names.clone().unwrap_or_default());
-        Ok(Permissions::Granted { view: see, operate, read_all })
+        let [view, operate, read_all] = subjects.map(|names| names.clone().unwrap_or_default());
+        Ok(Permissions::Granted { view, operate, read_all })
     }
 
     /// Validates the arguments without accessing the system. `online_cores` is the machine's number of cores.
@@ -331,7 +331,7 @@ impl Args {
             // A TLS door may listen on a public address if it requires client certificates. The admin port needs only TLS,
             // because by default a client without a certificate has no permissions there.
             let requires_cert = matches!(tls, Some((_, ClientAuth::Required)));
-            let is_protected = |address: &Listener| match listener(*address).map(|spec| spec.tls) {
+            let is_protected = |id: &Listener| match listener(*id).map(|spec| spec.tls) {
                 Some(TlsMode::Off) => false,
                 None | Some(TlsMode::EncryptOnly) => tls.is_some(),
                 Some(TlsMode::ClientAuth) => requires_cert,

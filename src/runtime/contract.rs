@@ -114,7 +114,7 @@ impl TestStage {
             return;
         }
         let next = state.spare_buffer.take().unwrap_or_default();
-        assert!(next.is_empty(), "a buffer comes back emptied");
+        assert!(next.is_empty(), "the returned buffer is not empty");
         state.is_sending = true;
         ports.send(conn, std::mem::replace(&mut state.received, next));
     }
@@ -180,13 +180,13 @@ impl StageGroup for TestStage {
                 }
             }
             NetEvent::Sent { conn, buffer } => {
-                let state = self.conns.get_mut(&conn).expect("told of the end before");
+                let state = self.conns.get_mut(&conn).expect("no event follows `Closed`");
                 assert!(buffer.is_empty() && std::mem::take(&mut state.is_sending));
                 state.spare_buffer = Some(buffer);
             }
             NetEvent::Datagrams { listener, datagrams } => self.on_datagrams(listener, datagrams, ports),
             NetEvent::Closed { conn, reason } => {
-                let state = self.conns.remove(&conn).expect("ended once");
+                let state = self.conns.remove(&conn).expect("a connection closes only once");
                 let received_bytes = if state.listener == Some(SILENT) { state.received.len() } else { 0 };
                 self.log.push(format!("ended {reason:?} {received_bytes}"));
             }
@@ -332,7 +332,7 @@ fn connect_until_served(address: SocketAddr) -> TcpStream {
         if stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).is_ok() {
             return stream;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "every connection is turned away");
+        assert!(started_at.elapsed() < TIMEOUT, "every connection is rejected");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -370,7 +370,7 @@ fn pausing_delays_input_without_losing_it() {
         let harness = start_harness(runtime, TestStage::default(), |_| {});
         let started_at = Instant::now();
         round_trip(harness.pausing, &random_bytes(3, 2 << 20));
-        assert!(started_at.elapsed() > Duration::from_millis(100), "no pause was kept");
+        assert!(started_at.elapsed() > Duration::from_millis(100), "the connection was not paused");
         harness.stop();
     }
 }
@@ -403,7 +403,7 @@ fn a_close_flushes_pending_output() {
             assert_eq!(received.len(), 1 << 20);
         }
         let log = harness.stop();
-        assert!(log.iter().all(|line| line == "accepted by 2"), "a closed connection ended again: {log:?}");
+        assert!(log.iter().all(|line| line == "accepted by 2"), "an event followed the close: {log:?}");
     }
 }
 
@@ -422,7 +422,7 @@ fn a_connection_closes_right_after_a_short_final_message() {
         // If the close waited for another event, every attempt would be slow. Several attempts allow for a busy machine.
         let started_at = Instant::now();
         while time_close() >= Duration::from_millis(4) {
-            assert!(started_at.elapsed() < TIMEOUT, "the end waits for another event");
+            assert!(started_at.elapsed() < TIMEOUT, "the close waits for another event");
         }
         harness.stop();
     }
@@ -466,7 +466,10 @@ fn a_full_table_rejects_connections_and_recovers() {
         let first = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
         let mut third = connect(harness.echo);
         let result = third.read(&mut [0]).map_err(|error| error.kind());
-        assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "the third was taken: {result:?}");
+        assert!(
+            matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)),
+            "the third connection was accepted: {result:?}"
+        );
         drop(first);
         connect_until_served(harness.echo);
         harness.stop();
@@ -536,7 +539,7 @@ fn messages_and_deadlines_wake_the_loop() {
             let sent_at = Instant::now();
             if n % 10 == 0 {
                 while tx.free_slots() < 1024 {
-                    assert!(sent_at.elapsed() < TIMEOUT, "parcel {n} did not wake the loop");
+                    assert!(sent_at.elapsed() < TIMEOUT, "message {n} did not wake the loop");
                     std::thread::yield_now();
                 }
             }

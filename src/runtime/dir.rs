@@ -237,7 +237,7 @@ impl DataDir {
             }
             Ok(Some(ShrinkingFile { file, path, handle, current_len, target_len: Some(len) }))
         };
-        attempt().map_err(|e| disk_fault("ending", file, len, e))
+        attempt().map_err(|e| disk_fault("truncation", file, len, e))
     }
 
     /// Releases the disk space of `ranges` without changing the file's size.
@@ -480,9 +480,9 @@ mod tests {
         dir.create(first, 2 * SHRINK_STEP_BYTES + 4096).unwrap();
         dir.create(second, 4096).unwrap();
         assert!(dir.begin_remove(first).unwrap().is_none());
-        assert!(dir.begin_remove(second).unwrap().is_some(), "one is enough");
+        assert!(dir.begin_remove(second).unwrap().is_some(), "a spare already exists");
         dir.create(third, 0).unwrap();
-        assert_eq!(length(third), 2 * SHRINK_STEP_BYTES, "without what may have been a trailer");
+        assert_eq!(length(third), 2 * SHRINK_STEP_BYTES, "the last page is removed");
         assert!(!dir.spare_path().exists());
         let mut truncation = dir.begin_truncate(third, 8192).unwrap().unwrap();
         assert!(truncation.is_truncation());

@@ -45,13 +45,13 @@ fn available_bytes(dir: &Path, used: u64) -> io::Result<u64> {
 
 /// Returns the space allocated to the node's own files. Other files in the directory are not counted.
 fn used_bytes(dir: &Path) -> u64 {
-    let node_file = |name: &[u8]| {
+    let is_node_file = |name: &[u8]| {
         ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"]
             .iter()
-            .any(|node_file| name.starts_with(node_file.as_bytes()))
+            .any(|prefix| name.starts_with(prefix.as_bytes()))
     };
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let files = files.filter(|file| node_file(file.file_name().as_bytes()));
+    let files = files.filter(|file| is_node_file(file.file_name().as_bytes()));
     files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
 }
 

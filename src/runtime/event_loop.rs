@@ -1,6 +1,6 @@
 //! The event loop, which serves the sockets, files and waker of one thread through io_uring or epoll.
 //!
-//! Each iteration (a *round*) handles completions, runs the stage group's turns, submits new requests, and sleeps if no work
+//! Each iteration (called a *round* here) handles completions, runs the stage group's turns, submits new requests, and sleeps if no work
 //! remains.
 
 mod disk;
@@ -53,7 +53,9 @@ pub struct EventLoop {
     /// Must be the first field, so that it is dropped before the memory that pending kernel requests use.
     kernel: Box<dyn Kernel>,
     sockets: SocketTable,
+    /// `None` if this loop does not use the disk.
     files: Option<disk::DiskState>,
+    /// The number of disk reads and writes in flight.
     disk_pending: u64,
     listeners: Vec<(Listener, TcpListener)>,
     datagrams: DatagramSockets,
@@ -184,19 +186,19 @@ impl EventLoop {
     ) -> Nanos {
         let now = clock::now();
         self.kernel.reap(buffers, completions);
-        for completions in completions.drain(..) {
-            match completions.kind {
+        for completion in completions.drain(..) {
+            match completion.kind {
                 RequestKind::Ignored | RequestKind::Wake => {}
-                RequestKind::Accept => self.on_accept(now, completions, stage_group),
-                RequestKind::Receive => self.on_receive(now, completions, buffers, stage_group),
-                RequestKind::Send => self.on_send(now, completions, stage_group),
-                RequestKind::Connect => self.on_connect(now, completions, stage_group),
-                RequestKind::Disk => self.on_disk(now, completions, stage_group),
-                RequestKind::Datagrams => self.on_datagrams(now, completions, stage_group),
+                RequestKind::Accept => self.on_accept(now, completion, stage_group),
+                RequestKind::Receive => self.on_receive(now, completion, buffers, stage_group),
+                RequestKind::Send => self.on_send(now, completion, stage_group),
+                RequestKind::Connect => self.on_connect(now, completion, stage_group),
+                RequestKind::Disk => self.on_disk(now, completion, stage_group),
+                RequestKind::Datagrams => self.on_datagrams(now, completion, stage_group),
             }
         }
         for _ in 0..self.local_events.len() {
-            match self.local_events.pop_front().expect("counted") {
+            match self.local_events.pop_front().expect("the queue has this many events") {
                 LocalEvent::Sent(conn, buffer) => stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self),
                 LocalEvent::DialFailed(token) => {
                     stage_group.on_net(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, self);

@@ -32,14 +32,14 @@ pub struct FileWorker {
 
 impl FileWorker {
     pub fn start(dir: Arc<DataDir>, waker: Arc<LoopWaker>) -> std::io::Result<FileWorker> {
-        let (jobs, inbox) = channel();
-        let (outbox, result) = channel();
+        let (jobs, job_receiver) = channel();
+        let (result_sender, results) = channel();
         crate::threads::spawn("files", move || {
             let mut shrinking: VecDeque<(u64, ShrinkingFile)> = VecDeque::new();
             loop {
                 let job = match shrinking.is_empty() {
-                    true => inbox.recv().map_err(|_| TryRecvError::Disconnected),
-                    false => inbox.try_recv(),
+                    true => job_receiver.recv().map_err(|_| TryRecvError::Disconnected),
+                    false => job_receiver.try_recv(),
                 };
                 let event = match job {
                     Ok(Job::Create { token, file, len }) => DiskEvent::Created { token, result: dir.create(file, len) },
@@ -61,7 +61,8 @@ impl FileWorker {
                         result => DiskEvent::Removed { token, result: result.map(|_| ()) },
                     },
                     Err(TryRecvError::Empty) => {
-                        let (token, target) = shrinking.front_mut().expect("or it had waited for a job");
+                        let (token, target) =
+                            shrinking.front_mut().expect("`try_recv` is used only while a file is shrinking");
                         let (token, has_more) = (*token, target.shrink_step());
                         if has_more == Ok(true) {
                             continue;
@@ -75,13 +76,13 @@ impl FileWorker {
                     }
                     Err(TryRecvError::Disconnected) => return, // The loop has ended.
                 };
-                if outbox.send(event).is_err() {
+                if result_sender.send(event).is_err() {
                     return;
                 }
                 waker.wake();
             }
         })?;
-        Ok(FileWorker { jobs, results: result, pending: 0 })
+        Ok(FileWorker { jobs, results, pending: 0 })
     }
 
     pub fn create(&mut self, token: u64, file: File, len: u64) {
@@ -112,6 +113,6 @@ impl FileWorker {
 
     fn push(&mut self, job: Job) {
         self.pending += 1;
-        assert!(self.jobs.send(job).is_ok(), "the slow thread lives as long as its loop");
+        assert!(self.jobs.send(job).is_ok(), "the file thread outlives its event loop");
     }
 }

@@ -316,7 +316,7 @@ impl Executor {
         let now = clock::now();
         let count = self.queue.events.borrow().len();
         for _ in 0..count {
-            let event = self.queue.events.borrow_mut().pop_front().expect("counted");
+            let event = self.queue.events.borrow_mut().pop_front().expect("the queue has this many events");
             self.on_event(now, event, stage_group);
         }
         while let Some(event) = self.file_worker.as_mut().and_then(FileWorker::poll) {
@@ -500,7 +500,8 @@ impl Executor {
     }
 
     fn open_file(&self, file: File) -> impl Future<Output = io::Result<Rc<DmaFile>>> + use<> {
-        let (files, dir) = (self.files.clone(), self.dir.clone().expect("a station with a disk has a directory"));
+        let (files, dir) =
+            (self.files.clone(), self.dir.clone().expect("a loop that uses the disk has a data directory"));
         async move {
             if let Some(handle) = files.borrow().get(&file) {
                 return Ok(handle.clone());
@@ -522,7 +523,7 @@ impl Executor {
 impl Net for Executor {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         let Some(connection) = self.find(conn) else { return };
-        assert!(!connection.is_sending.replace(true), "a second send before the first came back");
+        assert!(!connection.is_sending.replace(true), "a send is already in flight");
         let queue = self.queue.clone();
         spawn_local(async move {
             let mut sent = 0;

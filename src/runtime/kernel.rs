@@ -1,8 +1,8 @@
 //! The interface through which an event loop submits I/O requests and receives completions. `ring` implements it with io_uring,
-//! and `poll` with epoll for systems that forbid io_uring. The two differ only in performance.
+//! and `epoll` with epoll for systems that forbid io_uring. The two differ only in performance.
 
 mod buffers;
-mod poll;
+mod epoll;
 mod ring;
 mod workers;
 
@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::RawFd;
 
 pub use buffers::BufferPool;
-pub use poll::Epoll;
+pub use epoll::Epoll;
 use quorate_base::Nanos;
 
 pub use self::ring::{Ring, footprint, optional_features, probe};

@@ -25,7 +25,7 @@ mod glommio;
 pub mod http_client;
 mod import;
 mod kernel;
-mod keys;
+mod key_ring;
 mod late_writes;
 mod link_monitor;
 mod memory;

@@ -40,21 +40,21 @@ impl AddressCache {
     fn refresh(&self) {
         let addresses = self.addresses.lock().expect("the mutex is not poisoned");
         let is_idle = |addresses: &mut BTreeMap<String, Option<SocketAddr>>| addresses.is_empty();
-        let addresses = self.host_added.wait_while(addresses, is_idle).expect("as above");
+        let addresses = self.host_added.wait_while(addresses, is_idle).expect("the mutex is not poisoned");
         let hosts: Vec<String> = addresses.keys().cloned().collect();
         drop(addresses);
         for host in hosts {
             // Prefer IPv4, because a dual-stack host that listens on only one address family usually listens on IPv4.
             let resolved =
                 host.to_socket_addrs().ok().and_then(|candidates| candidates.min_by_key(SocketAddr::is_ipv6));
-            let mut addresses = self.addresses.lock().expect("as above");
+            let mut addresses = self.addresses.lock().expect("the mutex is not poisoned");
             if let Some(address) = addresses.get_mut(&host) {
                 // If the lookup fails, keep the last known address, which is probably still valid.
                 *address = resolved.or(*address);
             }
         }
-        let addresses = self.addresses.lock().expect("as above");
-        drop(self.host_added.wait_timeout(addresses, REFRESH_INTERVAL).expect("as above"));
+        let addresses = self.addresses.lock().expect("the mutex is not poisoned");
+        drop(self.host_added.wait_timeout(addresses, REFRESH_INTERVAL).expect("the mutex is not poisoned"));
     }
 }
 

@@ -232,6 +232,6 @@ pub fn random() -> u64 {
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let result = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
-    assert!(result.is_ok(), "/dev/urandom is there on every Linux: {result:?}");
+    assert!(result.is_ok(), "cannot read /dev/urandom: {result:?}");
     bytes
 }

@@ -62,7 +62,7 @@ impl LoopThreads {
     /// during the shutdown exits the process immediately.
     pub fn wait(self) -> Result<(), ServeError> {
         let signal = next_signal();
-        let exited = self.threads.iter().any(|worker| worker.thread.is_finished());
+        let exited = self.threads.iter().any(|event_loop| event_loop.thread.is_finished());
         tracing::info!("stopping {}", if exited { "because a loop has ended" } else { describe_signal(signal) });
         std::thread::spawn(move || {
             // Each exiting loop sends another SIGTERM, so only SIGINT counts here.

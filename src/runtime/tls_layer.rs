@@ -16,7 +16,7 @@ use quorate_pipeline::unauthenticated::UnauthenticatedPeers;
 use quorate_tls as tls;
 use rustls::{ClientConnection, Connection, ServerConnection};
 
-use crate::keys::KeyRing;
+use crate::key_ring::KeyRing;
 use crate::{door_name, memory};
 
 /// The timeout for a handshake, and for flushing a connection that is closing. Using one timeout for both keeps `deadlines`
@@ -250,7 +250,7 @@ impl<S: StageGroup> TlsLayer<S> {
         match state {
             ConnState::Accepted { listener: Listener::PEERS, from } => {
                 if let Some(suppressed) =
-                    tls.throttle.record(now, "unproven", (from.ip(), checksum::hash64(reason.as_bytes())))
+                    tls.throttle.record(now, "accepted", (from.ip(), checksum::hash64(reason.as_bytes())))
                 {
                     tracing::warn!(%from, reason, suppressed, "a peer failed to authenticate");
                 }
@@ -373,7 +373,7 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
                 Some(config) => match ClientConnection::new(config, IpAddr::V4(Ipv4Addr::UNSPECIFIED).into()) {
                     Ok(session) => {
                         tls.insert(now, conn, session.into(), ConnState::Dialled { token });
-                        find_conn(&mut tls.connections, conn).expect("just seated").flush(ports);
+                        find_conn(&mut tls.connections, conn).expect("it was just inserted").flush(ports);
                     }
                     Err(_) => ports.close(conn),
                 },
@@ -493,7 +493,7 @@ impl TlsConn {
                 .map_or(0, |pending_buffer| pending_buffer.len() + pending_buffer.len() / 512 + 64),
         );
         while self.session.wants_write() {
-            self.session.write_tls(&mut out).expect("memory takes all");
+            self.session.write_tls(&mut out).expect("writing to a vector cannot fail");
         }
         (self.is_sending, self.is_sending_pending) = (true, self.pending_buffer.is_some());
         net.send(self.conn, out);
@@ -504,8 +504,8 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         let tls_conn = self.tls.as_deref_mut().and_then(|tls| find_conn(&mut tls.connections, conn));
         let Some(tls_conn) = tls_conn else { return self.ports.send(conn, buffer) };
-        assert!(tls_conn.pending_buffer.is_none(), "a second send before the first came back");
-        tls_conn.session.writer().write_all(&buffer).expect("a session without a limit takes all");
+        assert!(tls_conn.pending_buffer.is_none(), "a send is already in flight");
+        tls_conn.session.writer().write_all(&buffer).expect("the session has no buffer limit");
         tls_conn.pending_buffer = Some(buffer);
         tls_conn.flush(self.ports);
     }

@@ -88,7 +88,7 @@ impl ChannelWaker for LoopWaker {
                 return task_waker.wake();
             }
             let result = (&self.eventfd).write(&1u64.to_ne_bytes());
-            assert!(result.is_ok(), "an eventfd takes 2^64 - 2 rings: {result:?}");
+            assert!(result.is_ok(), "cannot write to the eventfd: {result:?}");
         }
     }
 }

@@ -58,7 +58,7 @@ fn tls_error(file: &Path, reason: impl Into<String>) -> TlsError {
 fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certs = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certs {
-        Ok(certs) if certs.is_empty() => Err(tls_error(file, "it holds no certificate in PEM form")),
+        Ok(certs) if certs.is_empty() => Err(tls_error(file, "it contains no certificate in PEM format")),
         Ok(certs) => Ok(certs),
         Err(error) => Err(tls_error(file, format!("no certificates can be read: {error}"))),
     }

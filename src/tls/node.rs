@@ -151,7 +151,7 @@ impl Credentials {
 /// Builds a client configuration that encrypts the connection but does not authenticate the server.
 pub fn insecure_client_config() -> Arc<ClientConfig> {
     let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let config = config.expect("ring knows them all").dangerous();
+    let config = config.expect("ring supports the default versions").dangerous();
     Arc::new(config.with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any())).with_no_client_auth())
 }
 

@@ -29,7 +29,7 @@ pub enum AllowedNames {
 
 impl AllowedNames {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let peer_identity = || identity(Some(std::slice::from_ref(certificate))).expect("one was shown");
+        let peer_identity = || identity(Some(std::slice::from_ref(certificate))).expect("the chain has a certificate");
         let (is_allowed, reason) = match self {
             AllowedNames::Any => return Ok(()),
             AllowedNames::Node => {
@@ -139,21 +139,18 @@ fn load_crls(
             .map_err(|error| tls_error(file, format!("no revocation list can be read: {error}")))?,
     };
     if lists.is_empty() {
-        return Err(tls_error(file, "it holds no revocation list, neither in PEM form nor in DER"));
+        return Err(tls_error(file, "it contains no revocation list in PEM or DER format"));
     }
     for list in &lists {
         let issuer = cert_info::crl_issuer(list).ok_or_else(|| {
             tls_error(
                 file,
-                "it holds no revocation list of version 2, which openssl makes with `crl_extensions` and a `crlnumber`",
+                "it contains no revocation list of version 2, which openssl creates with `crl_extensions` and a `crlnumber`",
             )
         })?;
         if !authorities.iter().any(|authority| cert_info::subject(authority) == Some(issuer)) {
             let (issuer, ca) = (super::name::format_rfc2253(issuer).unwrap_or_default(), ca.display());
-            return Err(tls_error(
-                file,
-                format!("a list of {issuer:?}, whose certificate is not in {ca}; add it there"),
-            ));
+            return Err(tls_error(file, format!("its issuer {issuer:?} is not in {ca}; add that certificate there")));
         }
     }
     Ok(lists)
@@ -162,7 +159,7 @@ fn load_crls(
 /// Whether a listed certificate was rejected only because it is a CA certificate, as `openssl req -x509` creates by default. Go
 /// accepts such certificates. That is safe, because the key's owner could issue any certificate. An expired certificate fails
 /// with a different error.
-fn is_authority_itself<V: ?Sized>(verifiers: &Verifiers<V>, end_entity: &CertificateDer<'_>, error: &Error) -> bool {
+fn is_listed_ca<V: ?Sized>(verifiers: &Verifiers<V>, end_entity: &CertificateDer<'_>, error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(end_entity)
 }
 
@@ -195,7 +192,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         match self.verifier.verifier_for(end_entity)?.verify_client_cert(end_entity, intermediates, now) {
-            Err(error) if !is_authority_itself(&self.verifier, end_entity, &error) => Err(error),
+            Err(error) if !is_listed_ca(&self.verifier, end_entity, &error) => Err(error),
             _ => self.names.check(end_entity).map(|()| ClientCertVerified::assertion()),
         }
     }
@@ -256,8 +253,7 @@ impl ServerCertVerifier for ServerVerifier {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
-            Err(error)
-                if self.verifier.as_ref().is_some_and(|verifier| is_authority_itself(verifier, end_entity, &error)) => {
+            Err(error) if self.verifier.as_ref().is_some_and(|verifier| is_listed_ca(verifier, end_entity, &error)) => {
             }
             Err(error) => return Err(error),
         }

@@ -76,8 +76,8 @@ impl Backend {
         for _ in 0..POLLS_MAX {
             self.wakers.iter().for_each(|waker| waker.wake());
             time::sleep(POLL_INTERVAL).await;
-            for ((edge, request_ids), list) in edges.iter().zip(&request_ids).zip(&mut lists) {
-                *list = list.take().or_else(|| edge.take_list(*request_ids));
+            for ((edge, request_id), list) in edges.iter().zip(&request_ids).zip(&mut lists) {
+                *list = list.take().or_else(|| edge.take_list(*request_id));
             }
             if lists.iter().all(Option::is_some) {
                 break;
@@ -128,7 +128,7 @@ impl Backend {
         let (local, results) =
             zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT)).await;
         let unreachable: Vec<u8> =
-            peers.iter().zip(&results).filter(|(_, results)| results.is_err()).map(|(member, _)| member.id.0).collect();
+            peers.iter().zip(&results).filter(|(_, result)| result.is_err()).map(|(member, _)| member.id.0).collect();
         let reports: Vec<Value> = results.into_iter().flatten().chain([local]).collect();
         let mut doors: BTreeMap<&str, u64> = BTreeMap::new();
         for (door, count) in reports.iter().filter_map(|report| report["protocols"].as_object()).flatten() {

@@ -113,6 +113,6 @@ mod tests {
         assert_eq!(check(true, true, true), None);
         assert!(check(true, false, true).unwrap().contains("a form"));
         assert!(check(true, true, false).unwrap().contains("--admin-write"));
-        assert_eq!(check(false, false, false), None, "commands are no pages");
+        assert_eq!(check(false, false, false), None, "the setting applies only to browsers");
     }
 }

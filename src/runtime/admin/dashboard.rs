@@ -7,16 +7,16 @@ use super::http::Reply;
 
 struct File {
     path: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     text: &'static str,
 }
 
 macro_rules! files {
     ($($path:literal $name:literal $kind:literal;)*) => {
         const FILES: &[File] =
-            &[$(File { path: $path, kind: $kind, text: include_str!(concat!("dashboard/", $name)) }),*];
+            &[$(File { path: $path, content_type: $kind, text: include_str!(concat!("dashboard/", $name)) }),*];
 
-        fn as_it_is_now(path: &str) -> Option<String> {
+        fn read_from_source_tree(path: &str) -> Option<String> {
             let name = match path {
                 $($path => $name,)*
                 _ => return None,
@@ -51,8 +51,8 @@ pub fn has_file(path: &str) -> bool {
 
 /// Serves a dashboard file. `members` lists the admin URLs of the other members, to which the page may fail over.
 pub fn serve_file(path: &str, members: &[String]) -> Reply {
-    let file = FILES.iter().find(|file| file.path == path).expect("`has` was asked");
-    let source_text = if cfg!(debug_assertions) { as_it_is_now(path) } else { None };
+    let file = FILES.iter().find(|file| file.path == path).expect("the route has checked `has_file`");
+    let source_text = if cfg!(debug_assertions) { read_from_source_tree(path) } else { None };
     let body = source_text.unwrap_or_else(|| file.text.to_owned());
     // The policy allows only the dashboard's own files and forbids converting strings to HTML, so znode and key names cannot
     // inject scripts.
@@ -61,7 +61,7 @@ pub fn serve_file(path: &str, members: &[String]) -> Reply {
          form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
         members.join(" ")
     );
-    Reply { code: 200, content_type: file.kind, body, csp: Cow::Owned(policy) }
+    Reply { code: 200, content_type: file.content_type, body, csp: Cow::Owned(policy) }
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, 
             "Finish the upgrade: new features take effect only when all members support them.",
         );
     }
-    findings.0.sort_by_key(|node| node.severity);
+    findings.0.sort_by_key(|finding| finding.severity);
     findings.0
 }
 

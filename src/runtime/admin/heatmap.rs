@@ -50,7 +50,7 @@ impl Heatmap {
             self.columns.push_back([0; ROWS]);
         }
         self.newest_column = self.newest_column.max(current_column);
-        let column = self.columns.back_mut().expect("there is one from the first operation on");
+        let column = self.columns.back_mut().expect("the loop above has added a column");
         for (nanos, count) in samples {
             let cell = &mut column[row_index(*nanos)];
             *cell = cell.saturating_add((*count).min(u64::from(u32::MAX)) as u32);

@@ -60,11 +60,11 @@ impl LatencyTracker {
             return 0;
         }
         let mut histograms = self.source.histograms.iter().map(SharedHistogram::read);
-        let mut current = histograms.next().expect("a count comes from some lane");
-        histograms.for_each(|other| current.add(other).expect("the same bounds"));
+        let mut current = histograms.next().expect("a nonzero count implies a histogram");
+        histograms.for_each(|other| current.add(other).expect("all histograms have the same bounds"));
         let mut delta = current.clone();
         if let Some(previous) = &self.previous {
-            delta.subtract(previous).expect("they only grow");
+            delta.subtract(previous).expect("cumulative counts only grow");
         }
         let samples = delta.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value()));
         self.recent.push_back(samples.collect());
@@ -126,7 +126,7 @@ impl LatencyTrackers {
 
 /// Merges the latency samples of several nodes into one histogram.
 pub fn merge_histograms<'a>(entries: impl Iterator<Item = &'a Value>) -> Histogram<u64> {
-    let mut merged = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("sane bounds");
+    let mut merged = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid");
     for pair in entries.filter_map(Value::as_array).flatten() {
         if let (Some(nanos), Some(count)) = (pair[0].as_u64(), pair[1].as_u64()) {
             merged.saturating_record_n(nanos, count);

@@ -14,7 +14,8 @@ use super::{Backend, http};
 use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const SECOND: Duration = Duration::from_secs(1);
+/// The interval between two checks for a removal, and the delay before the exit.
+const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn notify_when_ready(backend: &Backend) {
     while http::readyz(backend.node_client.cached_status().await).code != 200 {
@@ -34,9 +35,9 @@ pub async fn notify_when_ready(backend: &Backend) {
 /// Exits the process after this node's removal, with the same delay and log messages as etcd.
 pub async fn exit_when_removed(backend: &Backend) {
     while !backend.node_client.cached_status().await.is_ok_and(|status| status.removed) {
-        time::sleep(SECOND).await;
+        time::sleep(REMOVAL_DELAY).await;
     }
-    time::sleep(SECOND).await;
+    time::sleep(REMOVAL_DELAY).await;
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
     tracing::warn!("data-dir used by this member must be removed");
     backend.is_removed.store(true, Ordering::Release);

@@ -65,7 +65,7 @@ impl Backend {
         let peers = status.other_members();
         let mut reports = self.peer_client.query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT).await;
         reports.push(Ok(json!({ "hour": self.trackers.borrow().heatmap(component, op) })));
-        let heatmaps = reports.iter().filter_map(|reports| reports.as_ref().ok()).map(|reports| &reports["hour"]);
+        let heatmaps = reports.iter().flatten().map(|report| &report["hour"]);
         Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
     }
 
@@ -73,14 +73,18 @@ impl Backend {
     pub async fn cluster_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let local = self.local_status().await?;
-        let (config, is_me) = (&status.config, |id: NodeId| id == status.node);
+        let (config, is_local) = (&status.config, |id: NodeId| id == status.node);
         let mut reports = self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
         let to_status = |member: &Member| {
-            let reports = if is_me(member.id) { Ok(local.clone()) } else { reports.next().expect("each was asked") };
-            MemberStatus { member: member.clone(), report: reports }
+            let report = if is_local(member.id) {
+                Ok(local.clone())
+            } else {
+                reports.next().expect("each other member was queried")
+            };
+            MemberStatus { member: member.clone(), report }
         };
         let mut statuses: Vec<MemberStatus> = config.members().iter().map(to_status).collect();
-        if !config.members().iter().any(|member| is_me(member.id)) {
+        if !config.members().iter().any(|member| is_local(member.id)) {
             // Show this node even though it is still joining or has been removed.
             let member = Member::new(status.node, Default::default(), Role::Learner, "");
             statuses.push(MemberStatus { member, report: Ok(local) });
@@ -192,7 +196,7 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
         mean(samples.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["histogram"]).collect())
     };
     let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
-    let trackers = reports.flat_map(|reports| reports["latencies"]["protocols"].as_array().into_iter().flatten());
+    let trackers = reports.flat_map(|report| report["latencies"]["protocols"].as_array().into_iter().flatten());
     let total =
         mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["histogram"]).collect())?;
     let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
@@ -227,7 +231,7 @@ fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
 /// Returns the kinds of operation that any node has served since it started.
 fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
     let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
-    let entries = reports.flat_map(|reports| reports["latencies"]["kinds"].as_array().into_iter().flatten());
+    let entries = reports.flat_map(|report| report["latencies"]["kinds"].as_array().into_iter().flatten());
     entries.filter_map(|kind| Some((kind[0].as_str()?, kind[1].as_str()?))).collect()
 }
 
@@ -309,7 +313,7 @@ pub mod tests {
     }
 
     #[test]
-    fn links_use_the_address_at_which_the_door_listens() {
+    fn links_use_the_address_of_the_admin_port() {
         let url_for = |listen: &str, peer: &str| url(listen.parse().unwrap(), false, peer);
         assert_eq!(url_for("127.0.0.1:7470", "10.0.0.1:7400"), "http://127.0.0.1:7470");
         assert_eq!(url_for("0.0.0.0:7470", "node-1.example:7400"), "http://node-1.example:7470");

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::task;
 
 use crate::clock;
-use crate::keys::KeyRing;
+use crate::key_ring::KeyRing;
 use crate::peer_query::{QueryTarget, query_peer};
 
 /// The timeout for each step of a status query. It is short because open dashboards repeat the query. A slower member is shown as

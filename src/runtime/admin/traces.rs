@@ -100,7 +100,7 @@ impl Backend {
         let mut results = self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
         results.push(Ok(local));
         let responses = results.into_iter().filter_map(Result::ok);
-        Ok(responses.flat_map(|mut results| results["traces"].as_array_mut().map(std::mem::take)).flatten().collect())
+        Ok(responses.flat_map(|mut response| response["traces"].as_array_mut().map(std::mem::take)).flatten().collect())
     }
 }
 

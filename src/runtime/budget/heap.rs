@@ -26,6 +26,7 @@ static IS_COMPACT: AtomicBool = AtomicBool::new(false);
 static BLOCK_CACHE: Mutex<BlockCache> = Mutex::new(BlockCache::new(0));
 
 thread_local! {
+    /// The bytes that this thread has not added to `ALLOCATED` yet, and the amount at which it adds them.
     static UNCOUNTED: Cell<i64> = const { Cell::new(0) };
     static UNCOUNTED_MAX: Cell<i64> = const { Cell::new(0) };
 }

@@ -60,7 +60,7 @@ fn outside_loopback_permissions_must_be_granted_explicitly() {
         permissions(&format!("{tls}tls-client-auth = 'optional'")),
         Permissions::ByToken { requires_cert: false }
     );
-    assert_eq!(permissions("admin-viewers = []"), no_permissions, "one is set");
+    assert_eq!(permissions("admin-viewers = []"), no_permissions, "an empty list also disables the default");
     assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
     assert_eq!(permissions(&format!("{tls}admin = '[::]:1'")), no_permissions);
     let flags = parse_flags(&["--admin-viewers", "CN=ann,O=acme", "--admin-viewers", "anybody"]);
@@ -129,7 +129,7 @@ fn invalid_settings_are_rejected_with_a_remedy() {
 fn key_limits_follow_the_configuration() {
     let policy = |text: &str| Args::from_toml(text).unwrap().check(1).unwrap().doors.etcd.storage_policy;
     let expected = |quota, retention| Some(StoragePolicy { quota, retention, member: 0 });
-    assert_eq!(policy(""), None, "the cluster has the word");
+    assert_eq!(policy(""), None, "the cluster's setting applies");
     assert_eq!(policy("etcd-quota = '2G'"), expected(2 << 30, Retention::All));
     assert_eq!(policy("etcd-quota = '0'"), expected(0, Retention::Budget));
     assert_eq!(policy("etcd-retention = '1000'"), expected(0, Retention::Revisions(1000)));

@@ -127,7 +127,7 @@ impl Disk for EventLoop {
 
 impl EventLoop {
     fn files(&mut self) -> &mut DiskState {
-        self.files.as_mut().expect("a loop whose station uses the disk is given a directory")
+        self.files.as_mut().expect("a loop that uses the disk has a data directory")
     }
 
     /// Submits the queued writes. Merges adjacent blocks, such as a backlog of log batches, because one large write takes little
@@ -154,7 +154,7 @@ impl EventLoop {
                     Payload::Write(first) => {
                         Payload::MergedWrites(vec![(token, first), (next.token, next.block)], Vec::new())
                     }
-                    Payload::Read(_) => unreachable!("these are writes"),
+                    Payload::Read(_) => unreachable!("only writes are queued"),
                 };
             }
             self.counters.disk_writes.add(1);
@@ -166,7 +166,10 @@ impl EventLoop {
     }
 
     fn begin_op(&mut self, token: u64, file: File, offset: u64, len: usize, payload: Payload) {
-        assert!(offset.is_multiple_of(PAGE as u64) && len.is_multiple_of(PAGE) && len > 0, "whole pages only");
+        assert!(
+            offset.is_multiple_of(PAGE as u64) && len.is_multiple_of(PAGE) && len > 0,
+            "direct I/O needs whole pages"
+        );
         match self.files().handle(file) {
             Ok(handle) => {
                 let slot = self.files().insert(Op { token, file, offset, transferred: 0, len, payload, handle });
@@ -180,8 +183,8 @@ impl EventLoop {
     }
 
     fn submit_op(&mut self, slot: u32) {
-        let files = self.files.as_mut().expect("checked when it began");
-        let op = files.ops[slot as usize].as_mut().expect("an operation under way");
+        let files = self.files.as_mut().expect("`begin_op` has checked this");
+        let op = files.ops[slot as usize].as_mut().expect("the slot holds a pending operation");
         let (len, offset) = (op.len - op.transferred, op.offset + op.transferred as u64);
         let request = match &mut op.payload {
             Payload::Write(block) => Request::Write { buf: block.padded()[op.transferred..].as_ptr(), len, offset },
@@ -211,7 +214,7 @@ impl EventLoop {
 
     pub(super) fn on_disk<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         self.disk_pending -= 1;
-        let op = self.files().ops[completion.slot as usize].as_mut().expect("an operation under way");
+        let op = self.files().ops[completion.slot as usize].as_mut().expect("the slot holds a pending operation");
         if completion.result > 0 {
             op.transferred += completion.result as usize;
             // Continue a short transfer only at a page boundary, because direct I/O requires alignment.

@@ -25,7 +25,7 @@ impl Net for EventLoop {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         let Some(slot) = self.sockets.find(conn) else { return };
         let socket = self.sockets.get_mut(slot);
-        assert!(!socket.is_sending, "a second send before the first came back");
+        assert!(!socket.is_sending, "a send is already in flight");
         if buffer.is_empty() {
             self.local_events.push_back(LocalEvent::Sent(conn, buffer));
             return;
@@ -194,7 +194,7 @@ impl EventLoop {
     pub(super) fn on_connect<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         let socket = self.sockets.get_mut(completion.slot);
         socket.pending_ops -= 1;
-        let Phase::Dialling(token) = socket.phase else { unreachable!("only a dial connects") };
+        let Phase::Dialling(token) = socket.phase else { unreachable!("only a dialling socket has a connect request") };
         if completion.result == 0 {
             socket.phase = Phase::Open;
             let conn = self.sockets.conn_id(completion.slot);

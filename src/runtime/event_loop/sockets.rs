@@ -133,7 +133,7 @@ impl SocketTable {
     /// Closes the descriptor and frees the slot for the next generation.
     pub fn release(&mut self, slot: u32) {
         let socket = &mut self.slots[slot as usize];
-        assert!(socket.pending_ops == 0, "the kernel still works on slot {slot}");
+        assert!(socket.pending_ops == 0, "slot {slot} has pending kernel requests");
         self.counts[socket.class as usize] -= 1;
         if socket.class == ConnClass::Client {
             self.clients.remove(ConnId { slot, generation: socket.generation });

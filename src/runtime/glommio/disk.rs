@@ -42,20 +42,23 @@ impl Disk for Executor {
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        self.file_worker.as_mut().expect("a station with a disk has a directory").create(token, file, len);
+        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").create(token, file, len);
     }
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
-        self.file_worker.as_mut().expect("a station with a disk has a directory").truncate(token, file, len);
+        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").truncate(token, file, len);
     }
 
     fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.file_worker.as_mut().expect("a station with a disk has a directory").punch_holes(token, file, ranges);
+        self.file_worker
+            .as_mut()
+            .expect("a loop that uses the disk has a data directory")
+            .punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {
         self.files.borrow_mut().remove(&file);
-        self.file_worker.as_mut().expect("a station with a disk has a directory").remove(token, file);
+        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").remove(token, file);
     }
 }
 
@@ -65,6 +68,6 @@ fn check_transferred(transferred: usize, expected: usize) -> io::Result<()> {
 }
 
 fn map_disk_error<T>(operation: &'static str, file: File, offset: u64, result: io::Result<T>) -> Result<T, DiskFault> {
-    assert!(offset.is_multiple_of(PAGE as u64), "whole pages only");
+    assert!(offset.is_multiple_of(PAGE as u64), "direct I/O needs whole pages");
     result.map_err(|e| disk_fault(operation, file, offset, e))
 }

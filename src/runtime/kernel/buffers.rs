@@ -24,7 +24,7 @@ struct AlignedPages {
 
 impl AlignedPages {
     fn zeroed(len: usize) -> AlignedPages {
-        let layout = Layout::from_size_align(len.next_multiple_of(PAGE), PAGE).expect("a sane size");
+        let layout = Layout::from_size_align(len.next_multiple_of(PAGE), PAGE).expect("the size fits into `isize`");
         assert!(layout.size() > 0);
         // SAFETY: the layout's size is not zero.
         let start = unsafe { alloc_zeroed(layout) };

@@ -143,8 +143,8 @@ impl Kernel for Ring {
             Request::Write { buf, len, offset } => {
                 (RequestKind::Disk, opcode::Write::new(fd, buf, len as u32).offset(offset).build())
             }
-            Request::WriteVectored { iovecs: buf, count, offset } => {
-                (RequestKind::Disk, opcode::Writev::new(fd, buf, count as u32).offset(offset).build())
+            Request::WriteVectored { iovecs, count, offset } => {
+                (RequestKind::Disk, opcode::Writev::new(fd, iovecs, count as u32).offset(offset).build())
             }
         };
         // SAFETY: the caller keeps the request's memory valid.
@@ -273,7 +273,7 @@ mod tests {
         let mut completions = Vec::new();
         ring.reap(&mut BufferPool::new(1), &mut completions);
         ring.drain();
-        assert_eq!(completions.iter().map(|completions| completions.kind).collect::<Vec<_>>(), [RequestKind::Wake]);
+        assert_eq!(completions.iter().map(|completion| completion.kind).collect::<Vec<_>>(), [RequestKind::Wake]);
         assert!(waited < Duration::from_secs(1), "{waited:?}");
     }
 }

@@ -121,10 +121,10 @@ impl Job {
             // SAFETY: the buffer stays valid and unmodified until the job completes.
             Request::Write { buf, len, offset } => pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset),
             // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice` has the layout of `iovec`.
-            Request::WriteVectored { iovecs: buf, count, offset } => {
-                pwritev(file, unsafe { slice::from_raw_parts(buf.cast::<IoSlice<'_>>(), count) }, offset)
+            Request::WriteVectored { iovecs, count, offset } => {
+                pwritev(file, unsafe { slice::from_raw_parts(iovecs.cast::<IoSlice<'_>>(), count) }, offset)
             }
-            _ => unreachable!("only files are waited for"),
+            _ => unreachable!("the workers receive only file requests"),
         };
         let result = loop {
             match attempt() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_pipeline::peer::Secrets;
 
 use crate::config::Config;
-use crate::keys::KeyRing;
+use crate::key_ring::KeyRing;
 use crate::reload::{self, ReloadErrors, Reloader};
 use crate::start::{self, StartError};
 

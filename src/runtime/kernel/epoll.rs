@@ -144,7 +144,7 @@ impl Epoll {
         let socket = self.socket(slot);
         let (is_receiving, is_connecting) =
             (std::mem::take(&mut socket.is_receiving), std::mem::take(&mut socket.is_connecting));
-        let is_sending = socket.pending_send.take_if(|is_sending| is_sending.is_blocked).is_some();
+        let is_sending = socket.pending_send.take_if(|send| send.is_blocked).is_some();
         let requests = [
             (is_receiving, RequestKind::Receive),
             (is_connecting, RequestKind::Connect),

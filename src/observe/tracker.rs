@@ -59,7 +59,7 @@ impl LatencyTracker {
 
 impl fmt::Debug for LatencyTracker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "LatencyTracker({} open)", self.in_flight.len())
+        write!(f, "LatencyTracker({} in flight)", self.in_flight.len())
     }
 }
 
@@ -68,16 +68,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_completed_spans_are_recorded() {
-        let mut spans = LatencyTracker::default();
-        (1..=5).for_each(|n| spans.begin(n, Nanos(n * 1_000_000)));
-        spans.end(2, Nanos(7_000_000));
-        spans.begin(4, Nanos(8_000_000)); // 4 and 5 were truncated from the log.
-        spans.end(9, Nanos(9_000_000));
-        spans.publish(Nanos(1));
-        let histogram = spans.published().read();
-        let mut spans: Vec<u64> = histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
-        spans.dedup();
-        assert_eq!((histogram.len(), spans), (4, vec![1, 5, 6]));
+    fn only_completed_operations_are_recorded() {
+        let mut tracker = LatencyTracker::default();
+        (1..=5).for_each(|n| tracker.begin(n, Nanos(n * 1_000_000)));
+        tracker.end(2, Nanos(7_000_000));
+        tracker.begin(4, Nanos(8_000_000)); // 4 and 5 were truncated from the log.
+        tracker.end(9, Nanos(9_000_000));
+        tracker.publish(Nanos(1));
+        let histogram = tracker.published().read();
+        let mut millis: Vec<u64> = histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
+        millis.dedup();
+        assert_eq!((histogram.len(), millis), (4, vec![1, 5, 6]));
     }
 }

@@ -19,7 +19,7 @@ pub struct TlsConfigs {
     doors: Option<Arc<ServerConfig>>,
     /// Like `doors`, for listeners that also serve HTTP/2.
     http2: Option<Arc<ServerConfig>>,
-    /// For the admin port. Also accepts clients without a certificate, which a permission table restricts. With `HostTls` it
+    /// For the admin port. Also accepts clients without a certificate, whose permissions are limited. With `HostTls` it
     /// equals `doors`.
     pub admin: Option<Arc<ServerConfig>>,
     peers: Option<Arc<ServerConfig>>,
@@ -69,32 +69,32 @@ impl TlsConfigs {
     }
 
     fn from_host_tls(HostTls { clients, client_auth, peers }: &HostTls) -> Result<TlsConfigs, TlsError> {
-        let mut keys = TlsConfigs::default();
+        let mut configs = TlsConfigs::default();
         if let Some(options) = clients {
             let credentials = Credentials::load(options)?;
             let require_cert = *client_auth == ClientAuth::Required;
-            (keys.doors, keys.http2) = (
+            (configs.doors, configs.http2) = (
                 Some(credentials.server_config(require_cert, false)?),
                 Some(credentials.server_config(require_cert, true)?),
             );
-            (keys.admin, keys.cert_info) = (keys.doors.clone(), credentials.describe());
+            (configs.admin, configs.cert_info) = (configs.doors.clone(), credentials.describe());
         }
         if let Some(options) = peers {
             let credentials = Credentials::load(options)?;
-            (keys.peers, keys.outbound) = (
+            (configs.peers, configs.outbound) = (
                 Some(credentials.server_config(true, false)?),
                 Some(credentials.client_config(&options.allowed_names)?),
             );
-            keys.trust = credentials.trust();
-            keys.cert_info.extend(
+            configs.trust = credentials.trust();
+            configs.cert_info.extend(
                 credentials
                     .describe()
                     .into_iter()
-                    .filter(|cert_info| !keys.cert_info.contains(cert_info))
+                    .filter(|cert_info| !configs.cert_info.contains(cert_info))
                     .collect::<Vec<_>>(),
             );
         }
-        Ok(keys)
+        Ok(configs)
     }
 }
 
@@ -116,8 +116,8 @@ impl KeyRing {
 
     /// Loads the certificates and keys. Returns `None` if TLS is not configured.
     pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
-        let key_ring = |keys| KeyRing { current: Mutex::new(Arc::new(keys)), version: AtomicU64::new(0) };
-        Ok(TlsConfigs::read(config)?.map(|keys| Arc::new(key_ring(keys))))
+        let key_ring = |configs| KeyRing { current: Mutex::new(Arc::new(configs)), version: AtomicU64::new(0) };
+        Ok(TlsConfigs::read(config)?.map(|configs| Arc::new(key_ring(configs))))
     }
 
     /// Returns a `Reloader` that reloads the keys when their files change.
@@ -130,11 +130,11 @@ impl KeyRing {
     }
 
     fn reload(&self, config: &Config) -> Result<(), TlsError> {
-        let keys = TlsConfigs::read(config)?.expect("there were some at the start");
-        for CertInfo { kind, file, name, expires_at } in &keys.cert_info {
+        let configs = TlsConfigs::read(config)?.expect("TLS was configured at startup");
+        for CertInfo { kind, file, name, expires_at } in &configs.cert_info {
             tracing::info!("read again: {}, {kind} of {name:?}, until {expires_at}", file.display());
         }
-        *self.current.lock().expect("the mutex is not poisoned") = Arc::new(keys);
+        *self.current.lock().expect("the mutex is not poisoned") = Arc::new(configs);
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
     }
