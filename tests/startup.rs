@@ -135,15 +135,16 @@ fn damaged_data_exits_with_status_3() {
 fn a_removed_member_exits_with_status_4() {
     let tmp = temp_dir();
     let members = format!("1={},2={}", free_port(), free_port());
-    let [(_first, admin), (mut second, _)] = ["1", "2"].map(|node| {
+    let [(_first, first_admin), (mut second, second_admin)] = ["1", "2"].map(|node| {
         let (data, admin, cluster) = (tmp.path().join(node), free_port().to_string(), "1".repeat(32));
         let args = ["--node", node, "--members", &members, "--cluster", &cluster, "--admin", &admin];
         format(&data, &args);
         let child = serve(&[QUORATE], &data, &args).arg("--exit-on-removal").stderr(Stdio::null()).spawn().unwrap();
         (ChildGuard(child), admin)
     });
+    let admins = format!("{first_admin},{second_admin}");
     let status = poll_until(TIMEOUT, || {
-        Command::new(QUORATE).args(["member", "remove", "2", "--admin", &admin]).output().unwrap();
+        Command::new(QUORATE).args(["member", "remove", "2", "--admin", &admins]).output().unwrap();
         second.0.try_wait().unwrap()
     });
     assert_eq!(status.expect("the removed node still runs").code(), Some(4));

@@ -1,6 +1,6 @@
 //! The event loop, which serves the sockets, files and waker of one thread through io_uring or epoll.
 //!
-//! Each iteration (called a *round* here) handles completions, runs the stage group's turns, submits new requests, and sleeps if no work
+//! Each iteration (a *round*) handles completions, runs the stage group's turns, submits new requests, and sleeps if no work
 //! remains.
 
 mod disk;

@@ -45,7 +45,8 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
         let (action, argument) = pair.split_once('=').unwrap_or((pair, ""));
         match action {
             "add" | "add-learner" => {
-                let (text, address) = argument.split_once('=').ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
+                let (text, address) =
+                    argument.split_once('=').ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
                 let (id, address) = (parse_id(text)?, validate_address(address)?);
                 steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
                 steps.extend((action == "add").then_some(Step::Promote { id }));
