@@ -3,7 +3,7 @@
 use super::format::{BUCKET_BYTES, Header, take_u64};
 use super::page::{Element, Page};
 use super::page_set::PageSet;
-use super::{Database, Error, Source};
+use super::{Corruption, Database, Error, InvalidRecord, Source};
 
 /// An entry of a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,10 +56,10 @@ impl<'a, S: Source> Cursor<'a, S> {
                 Page::new(page, inline.to_vec()).map_err(|reason| cursor.corruption(page, reason))?
             }
             (Some(root), Some(_)) => cursor.load_page(page, root)?,
-            _ => return Err(cursor.corruption(page, "its value is too short for a bucket")),
+            _ => return Err(cursor.corruption(page, Corruption::ShortBucket)),
         };
         if !root_page.is_leaf && root_page.is_empty() {
-            return Err(cursor.corruption(root_page.id, "it is a branch without elements"));
+            return Err(cursor.corruption(root_page.id, Corruption::EmptyBranch));
         }
         cursor.path.push(root_page);
         Ok(cursor)
@@ -79,7 +79,7 @@ impl<'a, S: Source> Cursor<'a, S> {
     /// Returns the next key and its value, decoded as a record.
     pub fn next_record<'b, T>(
         &'b mut self,
-        decode: impl FnOnce(&'b [u8], &'b [u8]) -> Result<T, String>,
+        decode: impl FnOnce(&'b [u8], &'b [u8]) -> Result<T, InvalidRecord>,
     ) -> Result<Option<T>, Error> {
         if !self.advance()? {
             return Ok(None);
@@ -87,10 +87,10 @@ impl<'a, S: Source> Cursor<'a, S> {
         let Some(page) = self.path.last() else { return Ok(None) };
         let Element { key, value, is_bucket, .. } = self.current.clone();
         let (key, value) = (&page.bytes[key], &page.bytes[value]);
-        let result = if is_bucket { Err("it holds a bucket".to_owned()) } else { decode(key, value) };
+        let result = if is_bucket { Err(InvalidRecord::Bucket) } else { decode(key, value) };
         match result {
             Ok(record) => Ok(Some(record)),
-            Err(reason) => Err(self.corruption(page.id, format!("key {}: {reason}", key.escape_ascii()))),
+            Err(reason) => Err(self.corruption(page.id, Corruption::Record(key.to_vec(), reason))),
         }
     }
 
@@ -101,7 +101,7 @@ impl<'a, S: Source> Cursor<'a, S> {
             Some(page) if is_bucket => {
                 Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.visited)
             }
-            _ => Err(self.corruption(self.page_id(), format!("key {} holds no bucket", self.last_key.escape_ascii()))),
+            _ => Err(self.corruption(self.page_id(), Corruption::NotABucket(self.last_key.clone()))),
         }
     }
 
@@ -127,12 +127,12 @@ impl<'a, S: Source> Cursor<'a, S> {
                 Err(reason) => return Err(self.corruption(id, reason)),
             };
             if self.is_inline && (element.is_bucket || !page.is_leaf) {
-                return Err(self.corruption(id, "an inline bucket holds something other than values"));
+                return Err(self.corruption(id, Corruption::NestedInInlineBucket));
             }
             // All keys of a child page must lie between its key in the branch and the branch's next key.
             let key = &page.bytes[element.key.clone()];
             if key < &self.last_key[..] || self.is_last_key_in_leaf && key == self.last_key {
-                let reason = format!("key {} is out of order", key.escape_ascii());
+                let reason = Corruption::KeyOutOfOrder(key.to_vec());
                 return Err(self.corruption(id, reason));
             }
             self.last_key.clear();
@@ -144,7 +144,7 @@ impl<'a, S: Source> Cursor<'a, S> {
             }
             let child = self.load_page(id, element.child)?;
             if child.is_empty() {
-                return Err(self.corruption(child.id, "it has no elements"));
+                return Err(self.corruption(child.id, Corruption::EmptyPage));
             }
             self.path.push(child);
         }
@@ -156,19 +156,19 @@ impl<'a, S: Source> Cursor<'a, S> {
         let meta = self.database.meta();
         let (page_count, page_size) = (meta.page_count, u64::from(meta.page_size));
         if id < 2 || id >= page_count {
-            return Err(self.corruption(parent_id, format!("it refers to page {id} of {page_count}")));
+            return Err(self.corruption(parent_id, Corruption::ChildOutOfRange { id, page_count }));
         }
         let mut bytes = vec![0; page_size as usize];
         self.database.read(id * page_size, &mut bytes)?;
         let Some(header) = Header::decode(&bytes).filter(|header| header.id == id) else {
-            return Err(self.corruption(id, "its header has the wrong page number"));
+            return Err(self.corruption(id, Corruption::WrongPageId));
         };
         let overflow = u64::from(header.overflow);
         if overflow >= page_count - id {
-            return Err(self.corruption(id, format!("its {overflow} overflow pages extend beyond the last page")));
+            return Err(self.corruption(id, Corruption::OverflowBeyondEnd(overflow)));
         }
         if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited.insert(*page)) {
-            return Err(self.corruption(parent_id, format!("it refers to page {duplicate}, which is in use elsewhere")));
+            return Err(self.corruption(parent_id, Corruption::ChildInUse(duplicate)));
         }
         if overflow > 0 {
             bytes.resize(((overflow + 1) * page_size) as usize, 0);
@@ -177,7 +177,7 @@ impl<'a, S: Source> Cursor<'a, S> {
         Page::new(id, bytes).map_err(|reason| self.corruption(id, reason))
     }
 
-    fn corruption(&self, page: u64, reason: impl Into<String>) -> Error {
-        Error::Corrupt { bucket: self.bucket.clone(), page, reason: reason.into() }
+    fn corruption(&self, page: u64, reason: Corruption) -> Error {
+        Error::Corrupt { bucket: self.bucket.clone(), page, reason }
     }
 }

@@ -11,6 +11,8 @@
 //!
 //! A page continues in `overflow` further pages. A position is an offset from the start of its element.
 
+use crate::InvalidMeta;
+
 /// The size of a page header.
 pub const HEADER_BYTES: usize = 16;
 /// The size of a leaf or branch element.
@@ -93,18 +95,18 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Decodes the bytes after the page header. The error explains why they are not a valid meta page.
-    pub fn decode(bytes: &[u8; META_BYTES]) -> Result<Meta, &'static str> {
+    /// Decodes the bytes after the page header.
+    pub fn decode(bytes: &[u8; META_BYTES]) -> Result<Meta, InvalidMeta> {
         let (body, checksum) = bytes.split_at(META_BYTES - 8);
         let mut rest = body;
         if take_u32(&mut rest) != Some(MAGIC) {
-            return Err("bbolt's magic number is missing");
+            return Err(InvalidMeta::Magic);
         }
         if take_u32(&mut rest) != Some(VERSION) {
-            return Err("its format is not version 2, the only one that is known");
+            return Err(InvalidMeta::Version);
         }
         if checksum != fnv1a(body).to_le_bytes() {
-            return Err("its checksum is wrong");
+            return Err(InvalidMeta::Checksum);
         }
         let mut read = || {
             let page_size = take_u32(&mut rest)?;
@@ -114,10 +116,10 @@ impl Meta {
             let (freelist, page_count) = (take_u64(&mut rest)?, take_u64(&mut rest)?);
             Some(Meta { page_size, root, freelist, page_count, txid: take_u64(&mut rest)? })
         };
-        let meta = read().ok_or("it is too short")?;
+        let meta = read().ok_or(InvalidMeta::Missing)?;
         // Accept the page sizes that bbolt probes for: 1 KiB to 16 MiB.
         let is_valid_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
-        if is_valid_size { Ok(meta) } else { Err("its page size is invalid") }
+        if is_valid_size { Ok(meta) } else { Err(InvalidMeta::PageSize) }
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -158,11 +160,11 @@ mod tests {
         assert_eq!(Meta::decode(&bytes), Ok(meta));
         for offset in 0..META_BYTES {
             bytes[offset] ^= 4;
-            assert!(Meta::decode(&bytes).is_err(), "byte {offset} counts");
+            assert!(Meta::decode(&bytes).is_err(), "a change of byte {offset} is detected");
             bytes[offset] ^= 4;
         }
         let mut bad_size = Vec::new();
         Meta { page_size: 5000, ..meta }.write(&mut bad_size);
-        assert_eq!(Meta::decode(&bad_size.try_into().unwrap()), Err("its page size is invalid"));
+        assert_eq!(Meta::decode(&bad_size.try_into().unwrap()), Err(InvalidMeta::PageSize));
     }
 }

@@ -12,6 +12,7 @@
 //! [`LayoutPlanner`], then to a [`Writer`] for the resulting layout.
 
 mod cursor;
+mod error;
 mod format;
 mod hash;
 mod page;
@@ -27,6 +28,7 @@ mod tests;
 use std::io;
 
 pub use cursor::{Cursor, Entry};
+pub use error::{Corruption, Error, InvalidMeta, InvalidRecord};
 pub use hash::HashKv;
 pub use reader::Database;
 pub use writer::{Layout, LayoutPlanner, Writer};
@@ -49,25 +51,4 @@ impl Source for &[u8] {
         buf.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
-}
-
-/// An error in reading a database file.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("reading {length} bytes at offset {offset} failed: {error}")]
-    Read { offset: u64, length: usize, error: io::Error },
-    #[error("this is not an etcd data file or snapshot: {0}")]
-    NotEtcdFile(String),
-    #[error("the file has {length} bytes, but its pages need {expected}: it is truncated; copy it again")]
-    Truncated { length: u64, expected: u64 },
-    #[error(
-        "the file does not match the SHA-256 at its end: it is damaged; take another snapshot with `etcdctl snapshot save`"
-    )]
-    ChecksumMismatch,
-    #[error(
-        "bucket {bucket}, page {page}: {reason}; the file is damaged: take another snapshot with `etcdctl snapshot save`"
-    )]
-    Corrupt { bucket: String, page: u64, reason: String },
-    #[error("{0} is too long for quorate: delete it, compact etcd, and take another snapshot")]
-    TooLong(String),
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::Corruption;
 use super::format::{BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, take_u32, take_u64};
 
 pub struct Page {
@@ -28,15 +29,15 @@ pub struct Element {
 
 impl Page {
     /// Validates the page header. `id` identifies the page in errors. An inline page uses the id of the page that contains it.
-    pub fn new(id: u64, bytes: Vec<u8>) -> Result<Page, String> {
-        let header = Header::decode(&bytes).ok_or("it is shorter than its header")?;
+    pub fn new(id: u64, bytes: Vec<u8>) -> Result<Page, Corruption> {
+        let header = Header::decode(&bytes).ok_or(Corruption::ShortPage)?;
         if header.kind != BRANCH_PAGE && header.kind != LEAF_PAGE {
-            return Err(format!("it is of kind {:#x}, where a branch or a leaf should be", header.kind));
+            return Err(Corruption::WrongPageKind(header.kind));
         }
         let count = usize::from(header.count);
         let key_offset = HEADER_BYTES + ELEMENT_BYTES * count;
         if key_offset > bytes.len() {
-            return Err(format!("its {count} elements take more than its {} bytes", bytes.len()));
+            return Err(Corruption::TooManyElements { count, page_bytes: bytes.len() });
         }
         Ok(Page { id, is_leaf: header.kind == LEAF_PAGE, bytes, count, next_index: 0, key_offset })
     }
@@ -47,12 +48,12 @@ impl Page {
 
     /// Returns the next element. Keys and values must follow the elements without gaps, as bbolt writes them. This rule detects a
     /// corrupt length or count, and ensures that no byte is read twice.
-    pub fn next_element(&mut self) -> Result<Option<Element>, String> {
+    pub fn next_element(&mut self) -> Result<Option<Element>, Corruption> {
         if self.next_index == self.count {
             return Ok(None);
         }
         let start = HEADER_BYTES + ELEMENT_BYTES * self.next_index;
-        let element = self.decode_element(start).ok_or_else(|| format!("element {} is malformed", self.next_index))?;
+        let element = self.decode_element(start).ok_or(Corruption::MalformedElement(self.next_index))?;
         (self.next_index, self.key_offset) = (self.next_index + 1, element.value.end);
         Ok(Some(element))
     }

@@ -6,7 +6,7 @@ use ring::digest;
 
 use super::format::{BUCKET_BYTES, CHECKSUM_BYTES, HEADER_BYTES, META_BYTES, Meta};
 use super::page_set::PageSet;
-use super::{Cursor, Error, Source};
+use super::{Cursor, Error, InvalidMeta, Source};
 
 /// The read size for checksum verification.
 const CHUNK_BYTES: usize = 1 << 16;
@@ -113,7 +113,7 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
     let mut read = |page_offset: u64| {
         let (offset, mut bytes) = (page_offset + HEADER_BYTES as u64, [0; META_BYTES]);
         if offset + META_BYTES as u64 > length {
-            return Ok(Err("the file ends before its first pages do"));
+            return Ok(Err(InvalidMeta::Missing));
         }
         match source.read(offset, &mut bytes) {
             Ok(()) => Ok(Meta::decode(&bytes)),
@@ -121,18 +121,14 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
         }
     };
     let first = read(0)?;
-    let mut second = Err("");
+    let mut second = Err(InvalidMeta::Missing);
     match first {
         Ok(meta) => second = read(u64::from(meta.page_size))?,
         // The offset of the second meta page is the page size, which is unknown without the first meta page. Try all sizes.
         Err(_) => {
             for size in (10..=24).map(|bits| 1 << bits) {
                 second = read(size)?.and_then(|meta| {
-                    if u64::from(meta.page_size) == size {
-                        Ok(meta)
-                    } else {
-                        Err("its offset does not match its page size")
-                    }
+                    if u64::from(meta.page_size) == size { Ok(meta) } else { Err(InvalidMeta::PageSize) }
                 });
                 if second.is_ok() {
                     break;
@@ -143,6 +139,6 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
     match (first, second) {
         (Ok(first), Ok(second)) => Ok(if first.txid > second.txid { first } else { second }),
         (Ok(meta), Err(_)) | (Err(_), Ok(meta)) => Ok(meta),
-        (Err(error), Err(_)) => Err(Error::NotEtcdFile(format!("neither of two meta pages is valid ({error})"))),
+        (Err(error), Err(_)) => Err(Error::NotEtcdFile(error)),
     }
 }

@@ -8,21 +8,24 @@
 //! auth             field name: whether authentication is on, and its revision       `Auth`
 //! authUsers        name: User                                                       `User`
 //! authRoles        name: Role                                                       `Role`
-//! alarm            AlarmMember: empty                                               `Alarm`
+//! alarm            AlarmMember: empty                                               `AlarmMember`
 //! cluster          field name: versions, as text                                    `Cluster`
 //! members          id, hexadecimal: JSON                                            `Member`
 //! members_removed  id, hexadecimal: "removed"                                       `decode_removed`
 //! ```
 //!
-//! etcd stores revisions and ids as i64, but they are never negative.
+//! `quorate_wire::etcd` defines `Lease`, `User`, `Role` and `AlarmMember`. etcd stores revisions and ids as i64, but they are
+//! never negative.
 
-mod auth;
 mod change;
-mod cluster;
+mod settings;
 
-pub use auth::{Auth, Permission, Role, User};
 pub use change::{Change, Revision};
-pub use cluster::{Alarm, Cluster, Lease, Member, Meta, decode_removed, encode_removed};
+use quorate_wire::etcd::{Lease, Role, User};
+use quorate_wire::protobuf::Message;
+pub use settings::{Auth, Cluster, Member, Meta, decode_removed, encode_removed};
+
+use crate::InvalidRecord;
 
 pub const KEY: &str = "key";
 pub const LEASE: &str = "lease";
@@ -40,19 +43,36 @@ pub const ALL_BUCKETS: [&str; 10] =
     [ALARM, AUTH, AUTH_ROLES, AUTH_USERS, CLUSTER, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META];
 
 /// A key and its value in a bucket.
-pub type KeyValue = (Vec<u8>, Vec<u8>);
+pub type Pair = (Vec<u8>, Vec<u8>);
 
-type Fields<'a> = quorate_wire::protobuf::Fields<'a>;
+/// A protobuf message that is stored as the value of an entry.
+pub trait Stored: Message + Default {
+    /// The key of the entry.
+    fn key(&self) -> Vec<u8>;
 
-/// Checks that the message was well-formed. Call this after reading `fields` to the end.
-fn ensure_valid(fields: &Fields<'_>, type_name: &str) -> Result<(), String> {
-    if fields.is_valid() { Ok(()) } else { Err(format!("its value is not a valid {type_name}")) }
+    fn from_entry(_key: &[u8], value: &[u8]) -> Result<Self, InvalidRecord> {
+        Ok(Self::decode(value)?)
+    }
+
+    fn to_entry(&self) -> Pair {
+        (self.key(), self.encode_to_vec())
+    }
 }
 
-fn decode_u64(bytes: &[u8]) -> Result<u64, String> {
-    bytes.try_into().map(u64::from_be_bytes).map_err(|_| format!("{} bytes, where a number has 8", bytes.len()))
+impl Stored for Lease {
+    fn key(&self) -> Vec<u8> {
+        self.id.to_be_bytes().to_vec()
+    }
 }
 
-fn decode_string(bytes: &[u8]) -> Result<String, String> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| "it is not text".to_owned())
+impl Stored for User {
+    fn key(&self) -> Vec<u8> {
+        self.name.clone()
+    }
+}
+
+impl Stored for Role {
+    fn key(&self) -> Vec<u8> {
+        self.name.clone()
+    }
 }

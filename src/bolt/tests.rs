@@ -10,7 +10,7 @@ use std::io::Read;
 use quorate_base::checksum;
 
 use super::format::CHECKSUM_BYTES;
-use super::records::{Change, KEY, KeyValue, META, Meta, Revision};
+use super::records::{Change, KEY, META, Meta, Pair, Revision};
 use super::*;
 
 const UNCOMPACTED_DB: &[u8] = include_bytes!("captured/fresh.db.gz");
@@ -25,7 +25,7 @@ fn load_fixture(file: &[u8]) -> Vec<u8> {
     bytes
 }
 
-type Buckets = Vec<(String, Vec<KeyValue>)>;
+type Buckets = Vec<(String, Vec<Pair>)>;
 
 /// Reads the entries of all top-level buckets. Does not descend into nested buckets.
 fn read_buckets(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
@@ -48,7 +48,7 @@ fn read_buckets(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
 }
 
 /// Writes a database file, and drains the writer's output after each key.
-fn write_database(buckets: &[(String, Vec<KeyValue>)]) -> Vec<u8> {
+fn write_database(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
     let mut plan = LayoutPlanner::default();
     for (name, pairs) in buckets {
         plan.begin_bucket(name);

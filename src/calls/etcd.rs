@@ -10,10 +10,12 @@ use quorate_base::Rng;
 use quorate_doors::etcd::methods::{METHODS, Method};
 use quorate_doors::etcd::schema;
 use quorate_wire::client::{self, GrpcEvent};
+use quorate_wire::etcd::{AuthNameRequest, AuthenticateRequest, AuthenticateResponse, rpc};
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::json::{self, Field, Kind, Message};
-use quorate_wire::protobuf::{bytes_field, put_field, put_number_always};
+use quorate_wire::json;
+use quorate_wire::protobuf::{Message, put_field, put_number_always};
+use quorate_wire::schema::{Field, HasSchema, Kind, Schema};
 use serde_json::{Value, json};
 
 use crate::http2::put_frames;
@@ -47,14 +49,14 @@ const HTTP_ENDPOINTS: &[&str] = &[
 const QUERY_FLAGS: &[&str] = &["verbose", "recursive", "dir", "quorum", "wait", "prevExist", "refresh", "ttl"];
 
 /// Returns a random protobuf message of this layout.
-pub fn random_message(layout: &Message, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
+pub fn random_message(layout: &Schema, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     MessageGenerator { rng, dict }.random_message(layout, 0)
 }
 
 /// The layout of a method's requests.
-pub fn layout_of(method: Method) -> &'static Message {
+pub fn layout_of(method: Method) -> &'static Schema {
     let base_method = if method == Method::RangeStream { Method::Range } else { method };
-    schema::request(base_method).unwrap_or(&schema::NAME)
+    schema::request(base_method).unwrap_or(AuthNameRequest::schema())
 }
 
 struct MessageGenerator<'a> {
@@ -63,13 +65,13 @@ struct MessageGenerator<'a> {
 }
 
 impl MessageGenerator<'_> {
-    fn random_message(&mut self, Message(fields, [first, last]): &Message, depth: u32) -> Vec<u8> {
-        let oneof_field = self.rng.between((*first).into(), (*last).into());
+    fn random_message(&mut self, Schema { fields, oneof }: &Schema, depth: u32) -> Vec<u8> {
+        let oneof_field = self.rng.between(*oneof.start(), *oneof.end());
         let (mut out, mut key) = (Vec::new(), Vec::new());
         for field in *fields {
             let count = match field.kind {
                 Kind::Message(_) if depth >= DEPTH_MAX => 0,
-                _ if (*first..=*last).contains(&field.number) => u64::from(oneof_field == u64::from(field.number)),
+                _ if oneof.contains(&field.number) => u64::from(oneof_field == field.number),
                 _ if field.repeated => {
                     self.dict.list(self.rng, 2, |rng, dict| {
                         MessageGenerator { rng, dict }.put_field(field, &mut key, depth, &mut out)
@@ -96,7 +98,7 @@ impl MessageGenerator<'_> {
             Kind::Signed | Kind::Unsigned => put_number_always(out, tag, self.number()),
             Kind::Bool => put_number_always(out, tag, 1),
             Kind::Enum(names) => put_number_always(out, tag, self.rng.below(names.len() as u64)),
-            Kind::Message(inner) => put_field(out, tag, &self.random_message(inner, depth + 1)),
+            Kind::Message(inner) => put_field(out, tag, &self.random_message(inner(), depth + 1)),
             Kind::Bytes if field.name == "range_end" => put_field(out, tag, &self.range_end(key)),
             Kind::Text if field.name.ends_with("URLs") => put_field(out, tag, b"http://127.0.0.1:1"),
             Kind::Bytes if field.name == "key" => {
@@ -200,10 +202,9 @@ impl RandomClient for EtcdClient {
         *self = EtcdClient::new(std::mem::take(&mut self.account));
         let mut out = self.grpc.connect();
         if !self.account.name.is_empty() {
-            let mut login_request = Vec::new();
-            put_field(&mut login_request, 1, self.account.name.as_bytes());
-            put_field(&mut login_request, 2, self.account.secret.as_bytes());
-            self.login_stream = Some(self.grpc.call(&mut out, "/etcdserverpb.Auth/Authenticate", &login_request));
+            let request =
+                AuthenticateRequest { name: self.account.name.clone(), password: self.account.secret.clone() };
+            self.login_stream = Some(self.grpc.call(&mut out, rpc::AUTHENTICATE.path, &request.encode_to_vec()));
         }
         out
     }
@@ -236,11 +237,11 @@ impl RandomClient for EtcdClient {
     }
 
     fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
-        for event in self.grpc.receive(bytes, out)? {
+        for event in self.grpc.receive(bytes, out).map_err(|error| error.to_string())? {
             match event {
                 GrpcEvent::Ready => {}
                 GrpcEvent::Message(stream, body) if self.login_stream == Some(stream) => {
-                    self.grpc.token = bytes_field(&body, 2).to_vec();
+                    self.grpc.token = AuthenticateResponse::decode(&body[..]).unwrap_or_default().token.into();
                 }
                 GrpcEvent::Message(stream, body) => {
                     self.record_response(stream, true);

@@ -3,12 +3,11 @@
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::{MOVE_LEVEL, MoveOp, Phase};
 use quorate_realms::kv::ops::AuthSnapshot;
-use quorate_wire::protobuf::number_in;
+use quorate_wire::etcd::{Member, MemberListRequest, rpc};
 
 use crate::mailbox::MoveCommand;
 use crate::shared::{Result, Shared, join_all, ms};
 use crate::source::MemberStatus;
-use crate::translate::repeated_field;
 use crate::{fence, leader, leases, load, report, switch, verification};
 
 pub async fn run(shared: &Shared) {
@@ -103,15 +102,15 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     if hashes.iter().any(|hash| hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value) {
         problems.push("etcd's members hold different data: repair that cluster first".into());
     }
-    let member_list = shared.call(first_voter, "/etcdserverpb.Cluster/MemberList", &[]).await?;
-    for id in repeated_field(&member_list, 2).map(|member| number_in(member, 1)) {
+    let member_list = shared.call(first_voter, rpc::MEMBER_LIST, &MemberListRequest::default()).await?;
+    for Member { id, .. } in member_list.members {
         if reachable.iter().all(|(_, status)| status.id != id) {
             shared.mailbox.add_note(format!(
                 "member {id:x} has not responded, or is not in `move-servers`: its clients cannot be counted"
             ));
         }
     }
-    if shared.auth_status(first_voter).await?.0 && !shared.move_state().is_sealed {
+    if shared.auth_status(first_voter).await?.enabled && !shared.move_state().is_sealed {
         shared
             .mailbox
             .add_note("authentication is on: close etcd's client port to other clients before the switch".into());

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::{Comparison, MoveOp};
-use quorate_wire::protobuf::{bytes_field, fields, number_in, put_number};
+use quorate_wire::etcd::{RangeRequest, RangeResponse, header_revision, rpc};
+use quorate_wire::protobuf::Message;
+use quorate_wire::schema::decode_untrusted;
 use serde_json::{Value, json};
 
 use crate::shared::{Shared, ms};
-use crate::source::{RANGE, header_revision};
-use crate::translate::{decode_record, repeated_field};
 
 /// The limits of the sample queue. Excess samples are skipped, because the comparison sends etcd only one read at a time.
 const SAMPLES_MAX: usize = 256;
@@ -45,15 +45,15 @@ pub async fn run(shared: &Shared) {
     let compare = async {
         loop {
             let (queued_at, request, local) = shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
-            let remote = read_from_source(shared, queued_at, &request, header_revision(&local)).await;
+            let outcome = compare_sample(shared, queued_at, &request, &local).await;
             let samples = &mut *shared.samples.borrow_mut();
             samples.bytes -= request.len() + local.len();
-            let Some(remote) = remote else {
+            let Some(mismatch) = outcome else {
                 samples.results.skipped += 1;
                 continue;
             };
             samples.results.reads += 1;
-            if let Some(mut mismatch) = find_mismatch(&request, &local, &remote) {
+            if let Some(mut mismatch) = mismatch {
                 mismatch["wall_ms"] = shared.wall_ms.get().into();
                 samples.results.mismatches += 1;
                 samples.results.differences.truncate(4);
@@ -72,19 +72,17 @@ pub async fn run(shared: &Shared) {
     or(compare, record_results).await;
 }
 
-/// Returns etcd's response to `request`. Reads at `revision`, unless the request specifies its own revision.
-async fn read_from_source(shared: &Shared, queued_at: Nanos, request: &[u8], revision: u64) -> Option<Vec<u8>> {
-    let mut request = request.to_vec();
-    // Append the revision (field 4) unless the request has a positive one. Appending overrides, because in protobuf the last
-    // occurrence of a field wins.
-    if fields(&request).filter(|(field, _)| *field == 4).last().is_none_or(|(_, value)| value.number() as i64 <= 0) {
-        put_number(&mut request, 4, revision);
+/// Repeats a read on etcd, and returns the mismatch if there is one. Returns `None` if the sample must be skipped.
+async fn compare_sample(shared: &Shared, queued_at: Nanos, request: &[u8], local: &[u8]) -> Option<Option<Value>> {
+    let mut request: RangeRequest = decode_untrusted(request).ok()?;
+    if request.revision as i64 <= 0 {
+        request.revision = header_revision(local);
     }
-    put_number(&mut request, 7, 1); // A serializable read is enough, because the revision is fixed.
+    request.serializable = true; // The revision is fixed, so any member that has reached it may respond.
     while shared.now().since(queued_at) < WAIT_MAX {
-        match shared.call(shared.best_member().ok()?, RANGE, &request).await {
+        match shared.call(shared.best_member().ok()?, rpc::RANGE, &request).await {
             Err(failure) if failure.contains("future revision") => shared.sleep(ms(20)).await,
-            result => return result.ok(),
+            remote => return Some(find_mismatch(&request, &RangeResponse::decode(local).ok()?, &remote.ok()?)),
         }
     }
     None
@@ -94,61 +92,55 @@ fn preview(bytes: &[u8]) -> String {
     bytes[..bytes.len().min(PREVIEW_BYTES_MAX)].escape_ascii().to_string()
 }
 
-/// Describes the first difference between two `RangeResponse`s.
-fn find_mismatch(request: &[u8], local: &[u8], remote: &[u8]) -> Option<Value> {
-    let [local_kvs, remote_kvs] =
-        [local, remote].map(|response| repeated_field(response, 2).map(decode_record).collect::<Vec<_>>());
-    let totals = |response| (number_in(response, 3), number_in(response, 4));
-    if local_kvs == remote_kvs && totals(local) == totals(remote) {
+/// Describes the first difference between two responses.
+fn find_mismatch(request: &RangeRequest, local: &RangeResponse, remote: &RangeResponse) -> Option<Value> {
+    if (&local.kvs, local.more, local.count) == (&remote.kvs, remote.more, remote.count) {
         return None;
     }
-    let index = local_kvs.iter().zip(&remote_kvs).take_while(|(local_kvs, remote_kvs)| local_kvs == remote_kvs).count();
-    let describe = |response, records: &[quorate_realms::kv::ops::Record<'_>]| {
-        let record = records.get(index).map(|record| {
+    let index = local.kvs.iter().zip(&remote.kvs).take_while(|(local, remote)| local == remote).count();
+    let describe = |response: &RangeResponse| {
+        let record = response.kvs.get(index).map(|record| {
             json!({
-                "key": preview(record.key),
-                "value": preview(record.value),
+                "key": preview(&record.key),
+                "value": preview(&record.value),
                 "create_revision": record.create_revision,
                 "mod_revision": record.mod_revision,
                 "version": record.version,
                 "lease": format!("{:x}", record.lease),
             })
         });
-        let (more, count) = totals(response);
-        json!({ "revision": header_revision(response), "count": count, "more": more != 0, "record": record })
+        let revision = response.header.unwrap_or_default().revision;
+        json!({ "revision": revision, "count": response.count, "more": response.more, "record": record })
     };
     Some(json!({
-        "key": preview(bytes_field(request, 1)),
-        "end": preview(bytes_field(request, 2)),
-        "quorate": describe(local, &local_kvs),
-        "etcd": describe(remote, &remote_kvs),
+        "key": preview(&request.key),
+        "end": preview(&request.range_end),
+        "quorate": describe(local),
+        "etcd": describe(remote),
     }))
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::protobuf::{put_bytes, put_message};
+    use quorate_wire::etcd::{KeyValue, ResponseHeader};
 
     use super::*;
-    use crate::source::build_message;
 
-    fn response(revision: u64, values: &[&str]) -> Vec<u8> {
-        build_message(|out| {
-            put_message(out, 1, |out| put_number(out, 3, revision));
-            for (key, value) in (b'a'..).zip(values) {
-                put_message(out, 2, |out| {
-                    put_bytes(out, 1, &[key]);
-                    put_bytes(out, 5, value.as_bytes());
-                });
-            }
-            put_number(out, 4, values.len() as u64);
-        })
+    fn response(revision: u64, values: &[&str]) -> RangeResponse {
+        let kvs = (b'a'..).zip(values).map(|(key, &value)| KeyValue {
+            key: vec![key],
+            value: value.into(),
+            ..KeyValue::default()
+        });
+        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
+        RangeResponse { header, kvs: kvs.collect(), more: false, count: values.len() as u64 }
     }
 
     #[test]
     fn a_mismatch_shows_the_key_both_responses_and_both_revisions() {
-        let (request, local) = (build_message(|out| put_bytes(out, 1, b"a")), response(7, &["same", "new"]));
-        assert_eq!(find_mismatch(&request, &local, &response(9, &["same", "new"])), None, "etcd may be further");
+        let (request, local) =
+            (RangeRequest { key: "a".into(), ..RangeRequest::default() }, response(7, &["same", "new"]));
+        assert_eq!(find_mismatch(&request, &local, &response(9, &["same", "new"])), None, "etcd may be ahead");
         let mismatch = find_mismatch(&request, &local, &response(9, &["same", "old"])).unwrap();
         let side = |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
         assert_eq!([side("quorate"), side("etcd")], [(Some(7), Some("new")), (Some(9), Some("old"))]);

@@ -7,114 +7,102 @@
 //! The *seal* is authentication with a password that only this cluster knows. It replaces the fence during reverse replication.
 //! If etcd already uses authentication, the operator closes its client port instead.
 
+use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
-use quorate_realms::kv::ops::alarm;
-use quorate_wire::protobuf::{number_in, put_bytes, put_message, put_number};
+use quorate_wire::etcd::{
+    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, AuthNameRequest, AuthUserAddRequest,
+    AuthUserGrantRoleRequest, EmptyRequest, UserAddOptions, rpc,
+};
 
 use crate::leases;
 use crate::shared::{Result, Shared, ms};
-use crate::source::{SEAL_USER, build_message, header_revision};
-use crate::translate::repeated_field;
+use crate::source::SEAL_USER;
 
 /// A fence's alarm uses the member id `FENCE_ID_BASE` plus the fence number. The upper 32 bits spell "quor".
 const FENCE_ID_BASE: u64 = 0x7175_6f72 << 32;
 
-/// A string that occurs in no error text, so that `call_auth` ignores no error.
-const IGNORE_NOTHING: &str = "\0";
+/// The timeout for calls to the Auth service, which may have to hash a password.
+const AUTH_TIMEOUT: Nanos = ms(5000);
 
-/// The actions of an `AlarmRequest`.
-const GET: u64 = 0;
-const ACTIVATE: u64 = 1;
-const DEACTIVATE: u64 = 2;
-
-async fn call_alarm(shared: &Shared, member: usize, action: u64, id: u64) -> Result<Vec<u8>> {
-    let request = build_message(|out| {
-        put_number(out, 1, action);
-        put_number(out, 2, id);
-        put_number(out, 3, if action == GET { 0 } else { alarm::CORRUPT });
-    });
-    Ok(shared.call(member, "/etcdserverpb.Maintenance/Alarm", &request).await?)
+async fn call_alarm(shared: &Shared, member: usize, action: AlarmAction, member_id: u64) -> Result<AlarmResponse> {
+    let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Corrupt };
+    Ok(shared.call(member, rpc::ALARM, &AlarmRequest { action: action.into(), member_id, alarm: alarm.into() }).await?)
 }
 
 /// Raises fence `number`. Returns etcd's final revision.
 pub async fn raise(shared: &Shared, member: usize, number: u64) -> Result<u64> {
-    let response = call_alarm(shared, member, ACTIVATE, FENCE_ID_BASE + number).await?;
-    match repeated_field(&response, 2).any(|alarm| number_in(alarm, 1) == FENCE_ID_BASE + number) {
-        true => Ok(header_revision(&response)),
+    let response = call_alarm(shared, member, AlarmAction::Activate, FENCE_ID_BASE + number).await?;
+    match response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + number) {
+        true => Ok(response.header.unwrap_or_default().revision),
         false => Err("etcd has not confirmed the alarm".into()),
     }
 }
 
 /// Sends a request that passes through etcd's log like `raise`, but has no effect. Returns etcd's revision.
 pub async fn dry_run(shared: &Shared, member: usize) -> Result<u64> {
-    Ok(header_revision(&call_alarm(shared, member, GET, 0).await?))
+    Ok(call_alarm(shared, member, AlarmAction::Get, 0).await?.header.unwrap_or_default().revision)
 }
 
 /// Lifts the fences with numbers up to `last_finished`, and records any alarms that the mover did not raise.
 pub async fn lift(shared: &Shared, member: usize, last_finished: u64) -> Result<()> {
-    let (response, mut foreign_alarms) = (call_alarm(shared, member, GET, 0).await?, Vec::new());
-    for [id, kind] in repeated_field(&response, 2).map(|alarm| [1, 2].map(|field| number_in(alarm, field))) {
-        match id.checked_sub(FENCE_ID_BASE).filter(|_| kind == alarm::CORRUPT) {
-            Some(number) if number <= last_finished => drop(call_alarm(shared, member, DEACTIVATE, id).await?),
+    let (response, mut foreign_alarms) = (call_alarm(shared, member, AlarmAction::Get, 0).await?, Vec::new());
+    for AlarmMember { member_id: id, alarm } in response.alarms {
+        let is_corrupt = alarm == AlarmType::Corrupt as i32;
+        match id.checked_sub(FENCE_ID_BASE).filter(|_| is_corrupt) {
+            Some(number) if number <= last_finished => {
+                drop(call_alarm(shared, member, AlarmAction::Deactivate, id).await?)
+            }
             Some(number) if number <= shared.move_state().fences => {}
-            _ => foreign_alarms
-                .push(format!("{} of member {id:x}", if kind == alarm::CORRUPT { "CORRUPT" } else { "NOSPACE" })),
+            _ => foreign_alarms.push(format!("{} of member {id:x}", if is_corrupt { "CORRUPT" } else { "NOSPACE" })),
         }
     }
     shared.leader.borrow_mut().foreign_alarms = foreign_alarms;
     Ok(())
 }
 
-/// Calls a method of the Auth service with two string fields. An error that contains `ignored_error` counts as success.
-async fn call_auth(
-    shared: &Shared,
-    member: usize,
-    method: &str,
-    [first, second]: [&str; 2],
-    ignored_error: &str,
-) -> Result<()> {
-    let request = build_message(|out| {
-        put_bytes(out, 1, first.as_bytes());
-        put_bytes(out, 2, second.as_bytes());
-        if method == "UserAdd" && second.is_empty() {
-            put_message(out, 3, |out| put_number(out, 1, 1)); // Field 3 is `UserAddOptions`: set `no_password`.
-        }
-    });
-    let response = shared.call_many(member, &format!("/etcdserverpb.Auth/{method}"), &[&request], ms(5000)).await;
-    response.map(|_| Vec::new()).or_else(|failure| failure.ignore(ignored_error))?;
-    Ok(())
+/// Deletes a user if it exists.
+async fn delete_user(shared: &Shared, member: usize, name: &str) -> Result<()> {
+    let result =
+        shared.call_within(member, rpc::USER_DELETE, &AuthNameRequest { name: name.into() }, AUTH_TIMEOUT).await;
+    Ok(result.map(drop).or_else(|failure| failure.ignore("not found"))?)
+}
+
+async fn grant_root_role(shared: &Shared, member: usize, user: &str) -> Result<()> {
+    let request = AuthUserGrantRoleRequest { user: user.into(), role: "root".into() };
+    Ok(shared.call_within(member, rpc::USER_GRANT_ROLE, &request, AUTH_TIMEOUT).await.map(drop)?)
 }
 
 /// Creates the etcd users that `seal` needs to enable authentication. This is slow, so it runs before writes are paused.
 pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
-    let creates_root = match call_auth(shared, member, "UserGet", ["root", ""], IGNORE_NOTHING).await {
-        Ok(()) => false,
-        Err(error) if error.contains("not found") => true,
-        Err(error) => return Err(error),
-    };
+    let root = shared.call_within(member, rpc::USER_GET, &AuthNameRequest { name: "root".into() }, AUTH_TIMEOUT).await;
+    let creates_root = root.map(Some).or_else(|failure| failure.ignore("not found"))?.is_none();
     let password = hex::encode(shared.random_bytes::<16>());
     shared.commit(&MoveOp::Prepare { password: password.clone(), creates_root }).await?;
-    call_auth(shared, member, "UserDelete", [SEAL_USER, ""], "not found").await?;
-    call_auth(shared, member, "UserAdd", [SEAL_USER, &password], IGNORE_NOTHING).await?;
-    call_auth(shared, member, "UserGrantRole", [SEAL_USER, "root"], IGNORE_NOTHING).await?;
+    delete_user(shared, member, SEAL_USER).await?;
+    let seal_user = AuthUserAddRequest { name: SEAL_USER.into(), password, ..AuthUserAddRequest::default() };
+    shared.call_within(member, rpc::USER_ADD, &seal_user, AUTH_TIMEOUT).await?;
+    grant_root_role(shared, member, SEAL_USER).await?;
     if creates_root {
-        call_auth(shared, member, "UserAdd", ["root", ""], "already exists").await?;
+        let options = Some(UserAddOptions { no_password: true });
+        let root = AuthUserAddRequest { name: "root".into(), options, ..AuthUserAddRequest::default() };
+        let result = shared.call_within(member, rpc::USER_ADD, &root, AUTH_TIMEOUT).await;
+        result.or_else(|failure| failure.ignore("already exists"))?;
     }
-    call_auth(shared, member, "UserGrantRole", ["root", "root"], IGNORE_NOTHING).await
+    grant_root_role(shared, member, "root").await
 }
 
 /// Enables authentication on etcd to lock out all other clients. The fence alone would let them read stale data.
 pub async fn seal(shared: &Shared, member: usize) -> Result<()> {
-    call_auth(shared, member, "AuthEnable", ["", ""], IGNORE_NOTHING).await
+    shared.call_within(member, rpc::AUTH_ENABLE, &EmptyRequest {}, AUTH_TIMEOUT).await?;
+    Ok(())
 }
 
 /// Lets all clients write to etcd again.
 pub async fn disable_auth(shared: &Shared, member: usize) -> Result<()> {
-    if shared.move_state().password.is_empty() {
-        Ok(())
-    } else {
-        call_auth(shared, member, "AuthDisable", ["", ""], IGNORE_NOTHING).await
+    if !shared.move_state().password.is_empty() {
+        shared.call_within(member, rpc::AUTH_DISABLE, &EmptyRequest {}, AUTH_TIMEOUT).await?;
     }
+    Ok(())
 }
 
 /// Removes the seal after a rollback or an aborted switch. Also renews every lease, because its client may expect the full TTL.
@@ -130,9 +118,9 @@ pub async fn unseal(shared: &Shared) -> Result<()> {
         // Delete root if the mover created it. etcd cannot enable authentication without that user, so a late request from a
         // deposed leader then fails.
         if shared.move_state().created_root {
-            call_auth(shared, member, "UserDelete", ["root", ""], "not found").await?;
+            delete_user(shared, member, "root").await?;
         }
-        call_auth(shared, member, "UserDelete", [SEAL_USER, ""], "not found").await?;
+        delete_user(shared, member, SEAL_USER).await?;
     }
     shared.commit(&MoveOp::Unsealed).await.map(drop)
 }

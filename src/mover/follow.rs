@@ -5,21 +5,13 @@ use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::KeyChange;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
-use quorate_wire::protobuf::{bytes_field, number_in};
+use quorate_wire::etcd::{WatchResponse, rpc};
 
 use crate::load::{self, ChangeBatcher};
 use crate::shared::{Result, Shared, ms};
-use crate::source::{CALL_TIMEOUT, PROBE_KEY, RANGE, probe_request};
-use crate::translate::{decode_event, repeated_field};
+use crate::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
+use crate::translate::event_record;
 use crate::{fence, leases};
-
-/// The fields of a `WatchResponse`.
-const CREATED: u64 = 3;
-const CANCELED: u64 = 4;
-const COMPACTED: u64 = 5;
-const REASON: u64 = 6;
-const FRAGMENT: u64 = 7;
-const EVENTS: u64 = 11;
 
 /// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_MAX: Nanos = ms(3000);
@@ -89,9 +81,9 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             std::future::pending().await
         };
         let response =
-            or(async { Ok::<_, String>(shared.wait_for(|| call.next_message()).await?) }, proposal_failure).await?;
+            or(async { Ok::<_, String>(shared.next_message::<WatchResponse>(&call).await?) }, proposal_failure).await?;
         let response = response.ok_or_else(|| format!("{} has ended the watch", call.url))?;
-        if number_in(&response, COMPACTED) != 0 {
+        if response.compact_revision != 0 {
             tracing::warn!(
                 "move: etcd has compacted revision {} before it was copied, so it is loaded again",
                 complete_revision + 1
@@ -99,18 +91,14 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             let cluster = shared.move_state().cluster_id;
             return shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop);
         }
-        if number_in(&response, CANCELED) != 0 {
-            return Err(format!(
-                "{} has cancelled the watch: {}",
-                call.url,
-                bytes_field(&response, REASON).escape_ascii()
-            ));
+        if response.canceled {
+            return Err(format!("{} has cancelled the watch: {}", call.url, response.cancel_reason.escape_debug()));
         }
-        if number_in(&response, CREATED) != 0 {
+        if response.created {
             shared.leader.borrow_mut().watch_member = Some(member);
             shared.clear_error("following");
         }
-        for record in repeated_field(&response, EVENTS).map(decode_event) {
+        for record in response.events.iter().map(event_record) {
             if record.mod_revision == next_position.0 + 1 && next_position.1 > 0 {
                 (complete_revision, next_position) = (next_position.0, (record.mod_revision, 0));
             }
@@ -127,7 +115,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             }
             next_position.1 += 1;
         }
-        if number_in(&response, FRAGMENT) == 0 && next_position.1 > 0 {
+        if !response.fragment && next_position.1 > 0 {
             (complete_revision, next_position) = (next_position.0, (next_position.0 + 1, 0));
         }
         if !call.has_message() && !batch.is_empty() && next_position.1 == 0 {
@@ -184,14 +172,15 @@ impl Shared {
 /// starts below it.
 pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     let compact_revision = shared.view().compacted.max(1);
-    match shared.call(member, RANGE, &probe_request(compact_revision)).await {
+    match shared.call(member, rpc::RANGE, &probe_request(compact_revision)).await {
         Err(failure) if failure.is_compacted() => {}
         Err(failure) if failure.contains("future revision") => return Ok(()), // etcd is the secondary and lags.
         result => return Ok(result.map(drop)?),
     }
     let call = shared.watch(member, (PROBE_KEY, &[]), compact_revision);
-    while let Some(response) = shared.next_message(&call, CALL_TIMEOUT).await? {
-        let revision = number_in(&response, COMPACTED);
+    while let Some(WatchResponse { compact_revision: revision, .. }) =
+        shared.next_message_within(&call, CALL_TIMEOUT).await?
+    {
         if revision > 0 {
             shared
                 .timeout(CALL_TIMEOUT, shared.wait_until(|| shared.view().revision >= revision))
@@ -208,7 +197,7 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
 /// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because the
 /// mover changes it when it creates its own user on etcd.
 pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
-    let (is_enabled, revision) = shared.auth_status(member).await?;
+    let status = shared.auth_status(member).await?;
     let view = shared.view();
-    Ok(is_enabled == view.is_auth_enabled && (!is_enabled || revision == view.auth_revision))
+    Ok(status.enabled == view.is_auth_enabled && (!status.enabled || status.auth_revision == view.auth_revision))
 }

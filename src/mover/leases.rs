@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use quorate_base::Nanos;
 use quorate_realms::kv::ReadView;
 use quorate_realms::kv::move_state::MoveOp;
-use quorate_realms::kv::ops::{Grant, Op};
-use quorate_wire::protobuf::{number_in, put_number};
+use quorate_wire::etcd::{
+    EmptyRequest, LeaseGrantRequest, LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, rpc,
+};
+use quorate_wire::protobuf::Message;
 
 use crate::shared::{Result, Shared, join_all, ms};
-use crate::source::{CALL_TIMEOUT, KEEP_ALIVE, LEASES, TIME_TO_LIVE, build_message};
-use crate::translate::{encode_request, lease_ids};
+use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of lease calls in flight.
 const CALLS_MAX: usize = 128;
@@ -21,13 +22,9 @@ const STREAMS_MAX: usize = 16;
 /// The TTL for a lease that has ended in one cluster while keys in the other cluster still need it.
 const ENDED_TTL_S: u64 = 60;
 
-fn lease_request(lease: u64) -> Vec<u8> {
-    build_message(|out| put_number(out, 1, lease))
-}
-
 /// Lists the lease ids on an etcd member.
 pub async fn list(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
-    Ok(lease_ids(&shared.call(member, LEASES, &[]).await?).collect())
+    Ok(shared.call(member, rpc::LEASE_LEASES, &EmptyRequest {}).await?.leases.iter().map(|lease| lease.id).collect())
 }
 
 /// Sets the TTLs of leases in the copy. A TTL of 0 removes a lease.
@@ -51,9 +48,11 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
     let mut etcd_leases = list(shared, member).await?;
     let mut changes: Vec<(u64, u64)> = local_leases.difference(&etcd_leases).map(|lease| (*lease, 0)).collect();
     for chunk in etcd_leases.difference(&local_leases).copied().collect::<Vec<_>>().chunks(CALLS_MAX) {
-        let fetch_ttl = async |lease: &u64| shared.call(member, TIME_TO_LIVE, &lease_request(*lease)).await;
+        let fetch_ttl = async |&id: &u64| {
+            shared.call(member, rpc::LEASE_TIME_TO_LIVE, &LeaseTimeToLiveRequest { id, keys: false }).await
+        };
         for (lease, response) in chunk.iter().zip(join_all(chunk.iter().map(fetch_ttl)).await) {
-            match number_in(&response?, 4) {
+            match response?.granted_ttl {
                 0 => _ = etcd_leases.remove(lease), // The lease has ended since it was listed.
                 ttl_s => changes.push((*lease, ttl_s)),
             }
@@ -120,17 +119,21 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
 /// ended.
 pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64, u64)>, Result<()>) {
     let renew_chunk = async |chunk: &[u64]| {
-        let requests: Vec<Vec<u8>> = chunk.iter().copied().map(lease_request).collect();
-        shared
-            .call_many(member, KEEP_ALIVE, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>(), CALL_TIMEOUT)
-            .await
+        let requests: Vec<Vec<u8>> = chunk.iter().map(|&id| LeaseId { id }.encode_to_vec()).collect();
+        let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
+        let responses = shared.call_many(member, rpc::LEASE_KEEP_ALIVE.path, &requests, CALL_TIMEOUT).await?;
+        responses
+            .iter()
+            .map(|response| shared.decode(member, response))
+            .collect::<Result<Vec<LeaseKeepAliveResponse>, _>>()
     };
     let (mut renewed, mut result) = (Vec::new(), Ok(()));
     for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {
         for responses in join_all(round.chunks(round.len().div_ceil(STREAMS_MAX)).map(renew_chunk)).await {
-            let ttl = |response: &Vec<u8>| (number_in(response, 2), (number_in(response, 3) as i64).max(0) as u64);
             match responses {
-                Ok(responses) => renewed.extend(responses.iter().map(ttl)),
+                Ok(responses) => {
+                    renewed.extend(responses.iter().map(|response| (response.id, response.ttl.max(0) as u64)))
+                }
                 Err(failure) => result = result.and(Err(failure.into())),
             }
         }
@@ -149,9 +152,11 @@ pub async fn grant(shared: &Shared, member: usize, view: &ReadView, leases: impl
     };
     let missing: BTreeSet<u64> = leases.filter(is_missing).collect();
     let grant = async |lease: &u64| {
-        let (path, request) =
-            encode_request(&Op::Grant(Grant { lease: *lease, ttl_s: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S) }));
-        shared.call(member, path, &request).await.or_else(|failure| failure.ignore("lease already exists"))?;
+        let request = LeaseGrantRequest { id: *lease, ttl: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S) };
+        shared
+            .call(member, rpc::LEASE_GRANT, &request)
+            .await
+            .or_else(|failure| failure.ignore("lease already exists"))?;
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().insert(*lease, shared.now().plus(ms(500)));
         Ok::<_, String>(())
     };
@@ -173,8 +178,8 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         .filter(|lease| !view.has_lease(*lease))
         .collect();
     let revoke = async |lease: &u64| {
-        let (path, request) = encode_request(&Op::Revoke { lease: *lease });
-        shared.call(member, path, &request).await.or_else(|failure| failure.ignore("lease not found"))?;
+        let request = LeaseId { id: *lease };
+        shared.call(member, rpc::LEASE_REVOKE, &request).await.or_else(|failure| failure.ignore("lease not found"))?;
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().remove(lease);
         Ok::<_, String>(())
     };

@@ -39,7 +39,7 @@ mod shared;
 pub mod snapshot;
 mod source;
 mod switch;
-mod translate;
+pub mod translate;
 mod verification;
 
 use std::collections::VecDeque;

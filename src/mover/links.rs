@@ -202,11 +202,11 @@ impl Links {
         };
         let mut events = match events {
             Ok(events) => events,
-            Err(reason) => return self.close(id, &reason),
+            Err(error) => return self.close(id, &error.to_string()),
         };
         events.extend(link.cancel_largest_write());
-        for events in events {
-            match events {
+        for event in events {
+            match event {
                 GrpcEvent::Ready => link.is_ready = true,
                 GrpcEvent::Message(stream, message) => {
                     if let Some(mut input) = link.calls.get(&stream).map(|input| input.borrow_mut()) {

@@ -8,11 +8,11 @@ use quorate_bolt::records::{self, Change};
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_realms::kv::ops::{KEY_MAX, reply_flag};
 use quorate_realms::kv::{KeyChange, put_change};
-use quorate_wire::protobuf::{bytes_field, number_in};
+use quorate_wire::etcd::{EmptyRequest, SnapshotResponse, rpc};
 
 use crate::leases;
 use crate::shared::{CommitReply, Result, Shared, ms};
-use crate::snapshot::{self, ChecksumVerifier, SNAPSHOT, Spool};
+use crate::snapshot::{self, ChecksumVerifier, Spool};
 
 /// The size limits of one command, which keep its apply turn short. A single change may exceed `BYTES_MAX`.
 const CHANGES_MAX: usize = 250;
@@ -133,13 +133,13 @@ async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Sp
     shared.source_revision(member).await?;
     let (mut spool, mut checksum) =
         ((shared.services.create_spool)().map_err(spool_error)?, ChecksumVerifier::default());
-    let call = shared.open_stream(member, SNAPSHOT, &[]);
-    while let Some(response) = shared.next_message(&call, ms(10_000)).await? {
-        let blob = bytes_field(&response, 3);
-        spool.append(blob).map_err(spool_error)?;
-        checksum.update(blob);
-        shared.leader.borrow_mut().load_progress =
-            ("downloading", spool.length(), spool.length() + number_in(&response, 2));
+    let call = shared.open_stream(member, rpc::SNAPSHOT, &EmptyRequest {});
+    while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
+        shared.next_message_within(&call, ms(10_000)).await?
+    {
+        spool.append(&blob).map_err(spool_error)?;
+        checksum.update(&blob);
+        shared.leader.borrow_mut().load_progress = ("downloading", spool.length(), spool.length() + remaining_bytes);
     }
     if !checksum.is_valid() {
         return Err(format!("the snapshot from {} does not match its checksum", call.url));

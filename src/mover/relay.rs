@@ -9,11 +9,11 @@ use quorate_door::exchange::RelayResult;
 use quorate_realms::kv::move_state::{ForwardedRequest, Phase, QUERY};
 use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, Query, Write};
 use quorate_realms::reply::Status;
-use quorate_wire::protobuf::{number_in, put_number};
+use quorate_wire::etcd::{LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc};
+use quorate_wire::protobuf::Message;
 
 use crate::links::CallError;
 use crate::shared::{Shared, ms};
-use crate::source::{KEEP_ALIVE, LEASES, TIME_TO_LIVE, build_message, header_revision};
 use crate::translate::{self, build_reply, put_u64s};
 
 /// The maximum time that a request waits while etcd is unreachable.
@@ -150,16 +150,21 @@ impl Relay<'_> {
         let words: Vec<u64> = self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let renewals = words.as_chunks::<2>().0;
         let permitted = renewals.iter().filter(|[_, verdict]| *verdict != ops::DENIED);
-        let requests: Vec<Vec<u8>> =
-            permitted.map(|[lease, _]| build_message(|out| put_number(out, 1, *lease))).collect();
+        let requests: Vec<Vec<u8>> = permitted.map(|[lease, _]| LeaseId { id: *lease }.encode_to_vec()).collect();
         let responses = match requests.is_empty() {
             true => Vec::new(),
-            false => self.send(KEEP_ALIVE, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>()).await?.responses,
+            false => {
+                self.send(rpc::LEASE_KEEP_ALIVE.path, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>())
+                    .await?
+                    .responses
+            }
         };
         if responses.len() != requests.len() {
             return Err(RelayResult::Unknown);
         }
-        let mut ttls = responses.iter().map(|response| (number_in(response, 3) as i64).max(0) as u64);
+        let responses = responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
+        let responses: Vec<_> = responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
+        let mut ttls = responses.iter().map(|response| response.ttl.max(0) as u64);
         let results =
             renewals.iter().map(|[_, verdict]| if *verdict == ops::DENIED { Some(*verdict) } else { ttls.next() });
         Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.view().revision, |out| {
@@ -170,20 +175,15 @@ impl Relay<'_> {
     async fn query(&self) -> Result<RelayResult, RelayResult> {
         match Query::open(self.request.payload) {
             Some(ArchivedQuery::Lease { lease, keys, .. }) if *lease != 0 => {
-                let request = build_message(|out| {
-                    put_number(out, 1, lease.to_native());
-                    put_number(out, 2, u64::from(*keys));
-                });
-                let response = self.send(TIME_TO_LIVE, &[&request]).await?.responses.concat();
+                let request = LeaseTimeToLiveRequest { id: lease.to_native(), keys: *keys }.encode_to_vec();
+                let response = self.send(rpc::LEASE_TIME_TO_LIVE.path, &[&request]).await?.responses.concat();
                 Ok(RelayResult::Reply(translate::lease_reply(&response)))
             }
             // With authentication on, the copy serves the list instead, because the realm checks a user's permissions page by
             // page.
             Some(ArchivedQuery::Leases { .. }) if !self.request.is_auth_enabled => {
-                let response = self.send(LEASES, &[&[]]).await?.responses.concat();
-                let leases: Vec<u64> = translate::lease_ids(&response).collect();
-                let body = |out: &mut Vec<u8>| put_u64s(out, [leases.len() as u64].into_iter().chain(leases));
-                Ok(RelayResult::Reply(build_reply(Status::Ok, header_revision(&response), body)))
+                let response = self.send(rpc::LEASE_LEASES.path, &[&[]]).await?.responses.concat();
+                Ok(RelayResult::Reply(translate::leases_reply(&response)))
             }
             _ => Ok(or(self.catch_up(), self.shared.wait_for(|| self.abort_result())).await),
         }

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 
 use quorate_realms::kv::ops::{Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn};
 use quorate_realms::kv::{KeyChange, ReadView};
-
+use quorate_wire::etcd::{RequestOp, TxnRequest};
 use quorate_wire::protobuf::{put_field, put_message};
 
 use crate::translate::encode_request;
@@ -75,7 +75,7 @@ impl ReplayRequest {
             && next.required_revision <= replicated_revision.max(self.required_revision);
         if can_join {
             let earlier = std::mem::replace(&mut self.request, next.request.clone());
-            put_message(&mut self.request, 3, |out| put_field(out, 4, &earlier));
+            put_message(&mut self.request, TxnRequest::FAILURE, |out| put_field(out, RequestOp::TXN, &earlier));
             self.revisions = *self.revisions.start()..=*next.revisions.end();
         }
         can_join

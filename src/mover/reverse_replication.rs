@@ -7,12 +7,11 @@ use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::ReadView;
 use quorate_realms::kv::move_state::MoveOp;
-use quorate_realms::kv::ops::Op;
+use quorate_wire::etcd::{CompactionRequest, rpc};
 
 use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
 use crate::send::{QueuedRequest, ReplicationError, Sender};
 use crate::shared::{Result, Shared, ms};
-use crate::translate::encode_request;
 use crate::{fence, follow, leases, verification};
 
 /// The limits on queued requests that etcd has not confirmed yet.
@@ -125,9 +124,9 @@ impl ReverseReplicator<'_> {
                 leases::sync_to_source(shared, self.member, &view).await?;
                 if view.compacted() > compacted {
                     compacted = view.compacted();
-                    let (path, request) = encode_request(&Op::Compact { revision: compacted });
+                    let request = CompactionRequest { revision: compacted, physical: false };
                     shared
-                        .call(self.member, path, &request)
+                        .call(self.member, rpc::COMPACT, &request)
                         .await
                         .or_else(|failure| failure.ignore("has been compacted"))?;
                 }

@@ -8,12 +8,13 @@
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
+use quorate_wire::etcd::{ResponseOp, TxnResponse, header_revision, rpc};
 use quorate_wire::protobuf::{bytes_field, number_in};
 
 use crate::links::Call;
 use crate::replay::ReplayRequest;
 use crate::shared::{Shared, ms};
-use crate::source::{CALL_TIMEOUT, TXN, header_revision};
+use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of calls in flight.
 const CALLS_MAX: usize = 256;
@@ -56,28 +57,34 @@ impl QueuedRequest {
         let ReplayRequest { revisions, path, .. } = &self.replay;
         let first = *revisions.start();
         let fatal_errors = ["too large", "too many operations", "duplicate key", "larger than max"];
-        Some(match call.peek(|response| (*path != TXN || has_succeeded(response), header_revision(response)))? {
-            Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
-            Ok((false, revision)) if revision + 1 < first => Ok(0),
-            // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
-            // next verification detects any divergence.
-            Ok((false, revision)) if revision >= first => Err(format!("etcd had revision {revision} already").into()),
-            Ok(_) => Err(ReplicationError::Diverged(format!(
-                "another client has written to etcd, or a lease has expired there, near revision {first}"
-            ))),
-            Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
-                Err(ReplicationError::Diverged(format!("etcd rejects revision {first}: {}", failure.text)))
-            }
-            Err(failure) => Err(failure.into()),
-        })
+        Some(
+            match call
+                .peek(|response| (*path != rpc::TXN.path || has_succeeded(response), header_revision(response)))?
+            {
+                Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
+                Ok((false, revision)) if revision + 1 < first => Ok(0),
+                // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
+                // next verification detects any divergence.
+                Ok((false, revision)) if revision >= first => {
+                    Err(format!("etcd had revision {revision} already").into())
+                }
+                Ok(_) => Err(ReplicationError::Diverged(format!(
+                    "another client has written to etcd, or a lease has expired there, near revision {first}"
+                ))),
+                Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
+                    Err(ReplicationError::Diverged(format!("etcd rejects revision {first}: {}", failure.text)))
+                }
+                Err(failure) => Err(failure.into()),
+            },
+        )
     }
 }
 
 /// Whether the compares succeeded in a transaction or in any transaction nested in its else branch.
 fn has_succeeded(response: &[u8]) -> bool {
     let mut txn = response;
-    while !txn.is_empty() && number_in(txn, 2) == 0 {
-        txn = bytes_field(bytes_field(txn, 3), 4);
+    while !txn.is_empty() && number_in(txn, TxnResponse::SUCCEEDED) == 0 {
+        txn = bytes_field(bytes_field(txn, TxnResponse::RESPONSES), ResponseOp::TXN);
     }
     !txn.is_empty()
 }
@@ -117,8 +124,7 @@ impl<'a> Sender<'a> {
         {
             let ReplayRequest { path, request, .. } = &entry.replay;
             let send = |_| shared.start_call(member, path, &[request], &shared.token.borrow(), Some(ms(10_000)));
-            self.echo =
-                Some(shared.start_call(member, "/grpc.health.v1.Health/Check", &[&[]], &[], Some(CALL_TIMEOUT)));
+            self.echo = Some(shared.start_call(member, rpc::HEALTH_CHECK.path, &[&[]], &[], Some(CALL_TIMEOUT)));
             (entry.calls, entry.sent_at, entry.round) =
                 ((0..entry.unconfirmed).map(send).collect(), shared.now(), self.round);
         }

@@ -2,13 +2,13 @@
 
 use std::io;
 
-use quorate_bolt::records::{self, Change, Lease, Meta};
+use quorate_bolt::records::{self, Change, Meta, Stored};
 use quorate_bolt::{Database, Error, Source};
+use quorate_etcd::to_realm_permission;
 use quorate_realms::kv::KeyChange;
-use quorate_realms::kv::ops::{AuthSnapshot, Permission, Record};
+use quorate_realms::kv::ops::{AuthSnapshot, Record};
+use quorate_wire::etcd::{Lease, Role, User};
 use ring::digest::{Context, SHA256};
-
-pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// The length of the checksum at the end of a snapshot.
 const CHECKSUM_BYTES: usize = 32;
@@ -58,7 +58,7 @@ impl ChecksumVerifier {
 pub fn read_leases<S: Source>(database: &mut Database<S>) -> Result<Vec<(u64, u64)>, Error> {
     let mut ttls = Vec::new();
     if let Some(mut leases) = database.bucket(records::LEASE)? {
-        while let Some(lease) = leases.next_record(Lease::decode)? {
+        while let Some(lease) = leases.next_record(Lease::from_entry)? {
             ttls.push((lease.id, lease.ttl));
         }
     }
@@ -81,19 +81,13 @@ pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot,
     }
     let mut snapshot = AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
     if let Some(mut roles) = database.bucket(records::AUTH_ROLES)? {
-        while let Some(role) = roles.next_record(records::Role::decode)? {
-            let permissions = role.permissions.iter().map(|permission| Permission {
-                key: permission.key.to_vec(),
-                end: permission.range_end.to_vec(),
-                kind: permission.kind.min(2) as u8,
-            });
-            snapshot.roles.push((role.name.to_vec(), permissions.collect()));
+        while let Some(role) = roles.next_record(Role::from_entry)? {
+            snapshot.roles.push((role.name, role.permissions.into_iter().map(to_realm_permission).collect()));
         }
     }
     if let Some(mut users) = database.bucket(records::AUTH_USERS)? {
-        while let Some(user) = users.next_record(records::User::decode)? {
-            let roles = user.roles.iter().map(|role| role.to_vec()).collect();
-            snapshot.users.push((user.name.to_vec(), user.password.to_vec(), roles));
+        while let Some(user) = users.next_record(User::from_entry)? {
+            snapshot.users.push((user.name, user.password, user.roles));
         }
     }
     Ok(snapshot)

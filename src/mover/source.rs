@@ -3,7 +3,11 @@
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::Phase;
-use quorate_wire::protobuf::{bytes_field, number_in, put_bytes, put_message, put_number};
+use quorate_wire::etcd::{
+    AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, EmptyRequest, RangeRequest, Rpc, WatchCreateRequest,
+    WatchRequest, rpc,
+};
+use quorate_wire::protobuf::{DecodeError, Message};
 use quorate_wire::response::{HEADERS_MAX, take_head};
 
 use crate::links::{Call, CallError, CallSpec, Links};
@@ -19,15 +23,6 @@ pub const PROBE_KEY: &[u8] = b"quorate-move-probe";
 /// The grace period for a pending request after etcd has elected a new leader.
 const ELECTION_GRACE: Nanos = ms(150);
 const METRICS_BYTES_MAX: usize = 8 << 20;
-
-pub const RANGE: &str = "/etcdserverpb.KV/Range";
-pub const TXN: &str = "/etcdserverpb.KV/Txn";
-pub const COMPACT: &str = "/etcdserverpb.KV/Compact";
-pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-pub const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
-pub const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-pub const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
-pub const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 
 #[derive(Clone, Debug, Default)]
 pub struct MemberStatus {
@@ -55,27 +50,16 @@ impl Default for SourceMember {
     }
 }
 
-pub fn build_message(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-    let mut out = Vec::new();
-    write(&mut out);
-    out
-}
-
-/// The revision in a response's header.
-pub fn header_revision(response: &[u8]) -> u64 {
-    number_in(bytes_field(response, 1), 3)
-}
-
-/// Encodes a count-only `RangeRequest` for `PROBE_KEY` at `revision`, or at the current revision if that is 0.
-pub fn probe_request(revision: u64) -> Vec<u8> {
-    build_message(|out| {
-        put_bytes(out, 1, PROBE_KEY);
-        put_number(out, 4, revision);
-        put_number(out, 9, 1);
-    })
+/// A count-only read of `PROBE_KEY` at `revision`, or at the current revision if that is 0.
+pub fn probe_request(revision: u64) -> RangeRequest {
+    RangeRequest { key: PROBE_KEY.into(), revision, count_only: true, ..RangeRequest::default() }
 }
 
 impl CallError {
+    fn malformed(url: &str, error: &DecodeError) -> CallError {
+        CallError { url: url.into(), text: format!("its response is malformed: {error}") }
+    }
+
     pub fn contains(&self, text: &str) -> bool {
         self.text.contains(text)
     }
@@ -91,8 +75,8 @@ impl CallError {
     }
 
     /// Converts the error into an empty response if it contains `text`.
-    pub fn ignore(self, text: &str) -> Result<Vec<u8>, CallError> {
-        if self.contains(text) { Ok(Vec::new()) } else { Err(self) }
+    pub fn ignore<T: Default>(self, text: &str) -> Result<T, CallError> {
+        if self.contains(text) { Ok(T::default()) } else { Err(self) }
     }
 }
 
@@ -129,14 +113,35 @@ impl Shared {
     }
 
     /// Opens a stream with the current token.
-    pub fn open_stream(&self, member: usize, path: &str, message: &[u8]) -> Call {
-        self.start_call(member, path, &[message], &self.token.borrow(), None)
+    pub fn open_stream<Request: Message, Response>(
+        &self,
+        member: usize,
+        rpc: Rpc<Request, Response>,
+        request: &Request,
+    ) -> Call {
+        self.start_call(member, rpc.path, &[&request.encode_to_vec()], &self.token.borrow(), None)
     }
 
-    /// The next message of a stream, or `None` at its end.
-    pub async fn next_message(&self, call: &Call, timeout: Nanos) -> Result<Option<Vec<u8>>, CallError> {
-        let message = self.timeout(timeout, self.wait_for(|| call.next_message())).await;
+    /// Waits for the next message of a stream. Returns `None` at its end.
+    pub async fn next_message<M: Message + Default>(&self, call: &Call) -> Result<Option<M>, CallError> {
+        let message = self.wait_for(|| call.next_message()).await?;
+        message
+            .map(|message| M::decode(&message[..]).map_err(|error| CallError::malformed(&call.url, &error)))
+            .transpose()
+    }
+
+    pub async fn next_message_within<M: Message + Default>(
+        &self,
+        call: &Call,
+        timeout: Nanos,
+    ) -> Result<Option<M>, CallError> {
+        let message = self.timeout(timeout, self.next_message(call)).await;
         message.unwrap_or_else(|| Err(CallError { url: call.url.clone(), text: "it does not respond in time".into() }))
+    }
+
+    /// Decodes a response from `member`.
+    pub fn decode<M: Message + Default>(&self, member: usize, response: &[u8]) -> Result<M, CallError> {
+        M::decode(response).map_err(|error| CallError::malformed(&self.config.servers[member].url(), &error))
     }
 
     /// Makes one attempt at a call. Returns all its responses.
@@ -191,8 +196,24 @@ impl Shared {
     }
 
     /// Makes a unary call with the mover's credentials.
-    pub async fn call(&self, member: usize, path: &str, message: &[u8]) -> Result<Vec<u8>, CallError> {
-        Ok(self.call_many(member, path, &[message], CALL_TIMEOUT).await?.pop().unwrap_or_default())
+    pub async fn call<Request: Message, Response: Message + Default>(
+        &self,
+        member: usize,
+        rpc: Rpc<Request, Response>,
+        request: &Request,
+    ) -> Result<Response, CallError> {
+        self.call_within(member, rpc, request, CALL_TIMEOUT).await
+    }
+
+    pub async fn call_within<Request: Message, Response: Message + Default>(
+        &self,
+        member: usize,
+        rpc: Rpc<Request, Response>,
+        request: &Request,
+        timeout: Nanos,
+    ) -> Result<Response, CallError> {
+        let responses = self.call_many(member, rpc.path, &[&request.encode_to_vec()], timeout).await?;
+        self.decode(member, &responses.concat())
     }
 
     /// Logs in to replace `rejected_token`, unless another task has already replaced it. Returns `error` if the mover has no
@@ -211,54 +232,49 @@ impl Shared {
                 ..error
             });
         };
-        let request = build_message(|out| {
-            put_bytes(out, 1, name.as_bytes());
-            put_bytes(out, 2, password.as_bytes());
-        });
-        let response = self.call_once(member, "/etcdserverpb.Auth/Authenticate", &[&request], &[], ms(5000)).await;
-        let response = response
-            .map(|responses| responses.concat())
-            .or_else(|failure| failure.ignore("authentication is not enabled"))?;
-        self.token.replace(bytes_field(&response, 2).to_vec());
+        let request = AuthenticateRequest { name, password }.encode_to_vec();
+        let result = self.call_once(member, rpc::AUTHENTICATE.path, &[&request], &[], ms(5000)).await;
+        let responses = result.or_else(|failure| failure.ignore("authentication is not enabled"))?;
+        let AuthenticateResponse { token, .. } = self.decode(member, &responses.concat())?;
+        self.token.replace(token.into());
         Ok(())
     }
 
     /// Returns etcd's current revision from a linearizable read. On return, the member has applied all earlier writes.
     pub async fn source_revision(&self, member: usize) -> Result<u64, CallError> {
-        Ok(header_revision(&self.call(member, RANGE, &probe_request(0)).await?))
+        Ok(self.call(member, rpc::RANGE, &probe_request(0)).await?.header.unwrap_or_default().revision)
     }
 
-    /// Whether authentication is on, and the revision of its users and roles.
-    pub async fn auth_status(&self, member: usize) -> Result<(bool, u64), CallError> {
-        let response = self.call(member, "/etcdserverpb.Auth/AuthStatus", &[]).await?;
-        Ok((number_in(&response, 2) != 0, number_in(&response, 3)))
+    pub async fn auth_status(&self, member: usize) -> Result<AuthStatusResponse, CallError> {
+        self.call(member, rpc::AUTH_STATUS, &EmptyRequest {}).await
     }
 
     /// Opens a watch on a key range, starting at `revision`. Responses may be fragmented.
     pub fn watch(&self, member: usize, (key, end): (&[u8], &[u8]), revision: u64) -> Call {
-        let request = build_message(|out| {
-            put_message(out, 1, |out| {
-                put_bytes(out, 1, key);
-                put_bytes(out, 2, end);
-                put_number(out, 3, revision);
-                put_number(out, 8, 1);
-            });
-        });
-        self.open_stream(member, "/etcdserverpb.Watch/Watch", &request)
+        let create = WatchCreateRequest {
+            key: key.into(),
+            range_end: end.into(),
+            start_revision: revision,
+            fragment: true,
+            ..WatchCreateRequest::default()
+        };
+        self.open_stream(member, rpc::WATCH, &WatchRequest { create: Some(create), ..WatchRequest::default() })
     }
 
     pub async fn refresh_status(&self, member: usize) {
-        let response = self.call(member, "/etcdserverpb.Maintenance/Status", &[]).await;
-        self.members.borrow_mut()[member].status =
-            response.map_err(|failure| failure.text).map(|response| MemberStatus {
-                cluster_id: number_in(bytes_field(&response, 1), 1),
-                id: number_in(bytes_field(&response, 1), 2),
-                revision: header_revision(&response),
-                version: String::from_utf8_lossy(bytes_field(&response, 2)).into_owned(),
-                db_size: number_in(&response, 3),
-                leader: number_in(&response, 4),
-                is_learner: number_in(&response, 10) != 0,
-            });
+        let result = self.call(member, rpc::STATUS, &EmptyRequest {}).await;
+        self.members.borrow_mut()[member].status = result.map_err(|failure| failure.text).map(|status| {
+            let header = status.header.unwrap_or_default();
+            MemberStatus {
+                cluster_id: header.cluster_id,
+                id: header.member_id,
+                revision: header.revision,
+                version: status.version,
+                db_size: status.db_size,
+                leader: status.leader,
+                is_learner: status.is_learner,
+            }
+        });
     }
 
     /// Keeps the status of all members current while this node may need them.

@@ -1,143 +1,117 @@
 //! Translates the realm's operations into etcd's requests, and etcd's responses into the realm's replies.
+//!
+//! Responses are read field by field, because a client controls their size and nesting depth. As prost structs, they would take
+//! many times the memory that `links` allows them.
 
 use quorate_etcd::Rejection;
 use quorate_realms::kv::ops::{
     Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag,
 };
 use quorate_realms::reply::{self, Status};
-use quorate_wire::protobuf::{
-    bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number, put_number_always,
+use quorate_wire::etcd::{
+    self, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Event, EventType,
+    KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse, LeaseTimeToLiveResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp, SortOrder, TxnRequest, TxnResponse,
+    header_revision, rpc,
 };
-
-use crate::source::{COMPACT, GRANT, REVOKE, TXN, header_revision};
-
-/// The field numbers of `RequestOp` and `ResponseOp`.
-mod op_field {
-    pub const RANGE: u8 = 1;
-    pub const PUT: u8 = 2;
-    pub const DELETE: u8 = 3;
-    pub const TXN: u8 = 4;
-}
+use quorate_wire::protobuf::{fields, number_in, repeated_field};
 
 /// Encodes an operation as an etcd request. Returns the gRPC path and the message.
 pub fn encode_request(op: &Op) -> (&'static str, Vec<u8>) {
-    let mut message = Vec::new();
-    let out = &mut message;
-    let path = match op {
-        Op::Put(put) => {
-            encode_put(out, put);
-            "/etcdserverpb.KV/Put"
-        }
-        Op::Delete(delete) => {
-            encode_delete(out, delete);
-            "/etcdserverpb.KV/DeleteRange"
-        }
-        Op::Txn(txn) => {
-            encode_txn(out, txn, 0);
-            TXN
-        }
-        Op::Grant(grant) => {
-            put_number(out, 1, grant.ttl_s);
-            put_number(out, 2, grant.lease);
-            GRANT
-        }
-        Op::Revoke { lease } => {
-            put_number(out, 1, *lease);
-            REVOKE
-        }
-        Op::Compact { revision } => {
-            put_number(out, 1, *revision);
-            COMPACT
-        }
-    };
-    (path, message)
-}
-
-fn put_flags(out: &mut Vec<u8>, flags: u16, fields: &[(u8, u16)]) {
-    fields.iter().for_each(|&(number, flag)| put_number(out, number, u64::from(flags & flag != 0)));
-}
-
-fn encode_put(out: &mut Vec<u8>, put: &Put) {
-    put_bytes(out, 1, &put.key);
-    put_bytes(out, 2, &put.value);
-    put_number(out, 3, put.lease);
-    put_flags(out, put.flags, &[(4, flag::PREV_KV), (5, flag::KEEP_VALUE), (6, flag::KEEP_LEASE)]);
-}
-
-fn encode_delete(out: &mut Vec<u8>, delete: &Delete) {
-    put_bytes(out, 1, &delete.key);
-    put_bytes(out, 2, &delete.end);
-    put_flags(out, delete.flags, &[(3, flag::PREV_KV)]);
-}
-
-/// Encodes a `RangeRequest`. Sets no sort target, because the door always requests key order and sorts the records itself.
-fn encode_range(out: &mut Vec<u8>, range: &Range) {
-    put_bytes(out, 1, &range.key);
-    put_bytes(out, 2, &range.end);
-    put_number(out, 3, range.limit.into());
-    put_number(out, 4, range.revision);
-    put_number(out, 5, if range.flags & flag::DESCEND != 0 { 2 } else { 0 });
-    put_flags(out, range.flags, &[(8, flag::KEYS_ONLY), (9, flag::COUNT_ONLY)]);
-    for (number, bound) in (10..).zip([range.min_mod, range.max_mod, range.min_create, range.max_create]) {
-        put_number(out, number, bound.min(i64::MAX as u64));
+    match op {
+        Op::Put(put) => rpc::PUT.encode(&put_request(put)),
+        Op::Delete(delete) => rpc::DELETE_RANGE.encode(&delete_request(delete)),
+        Op::Txn(txn) => rpc::TXN.encode(&txn_request(txn, 0)),
+        Op::Grant(grant) => rpc::LEASE_GRANT.encode(&LeaseGrantRequest { ttl: grant.ttl_s, id: grant.lease }),
+        &Op::Revoke { lease } => rpc::LEASE_REVOKE.encode(&LeaseId { id: lease }),
+        &Op::Compact { revision } => rpc::COMPACT.encode(&CompactionRequest { revision, physical: false }),
     }
 }
 
-fn encode_compare(out: &mut Vec<u8>, compare: &Compare) {
+fn put_request(put: &Put) -> PutRequest {
+    PutRequest {
+        key: put.key.clone(),
+        value: put.value.clone(),
+        lease: put.lease,
+        prev_kv: put.flags & flag::PREV_KV != 0,
+        ignore_value: put.flags & flag::KEEP_VALUE != 0,
+        ignore_lease: put.flags & flag::KEEP_LEASE != 0,
+    }
+}
+
+fn delete_request(delete: &Delete) -> DeleteRangeRequest {
+    let prev_kv = delete.flags & flag::PREV_KV != 0;
+    DeleteRangeRequest { key: delete.key.clone(), range_end: delete.end.clone(), prev_kv }
+}
+
+/// The request has no sort target, because the door always asks for key order and sorts the records itself.
+pub fn range_request(range: &Range) -> RangeRequest {
+    let clamp = |revision: u64| revision.min(i64::MAX as u64);
+    RangeRequest {
+        key: range.key.clone(),
+        range_end: range.end.clone(),
+        limit: range.limit.into(),
+        revision: range.revision,
+        sort_order: if range.flags & flag::DESCEND != 0 { SortOrder::Descend } else { SortOrder::None }.into(),
+        keys_only: range.flags & flag::KEYS_ONLY != 0,
+        count_only: range.flags & flag::COUNT_ONLY != 0,
+        min_mod_revision: clamp(range.min_mod),
+        max_mod_revision: clamp(range.max_mod),
+        min_create_revision: clamp(range.min_create),
+        max_create_revision: clamp(range.max_create),
+        ..RangeRequest::default()
+    }
+}
+
+fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
     let result = match compare.op {
-        CompareOp::Equal => 0,
-        CompareOp::Greater => 1,
-        CompareOp::Less => 2,
-        CompareOp::NotEqual => 3,
+        CompareOp::Equal => CompareResult::Equal,
+        CompareOp::Greater => CompareResult::Greater,
+        CompareOp::Less => CompareResult::Less,
+        CompareOp::NotEqual => CompareResult::NotEqual,
     };
-    let (target, number) = match compare.target {
-        Target::Version(number) => (0, number),
-        Target::Create(number) => (1, number),
-        Target::Mod(number) => (2, number),
-        Target::Value(_) => (3, 0),
-        Target::Lease(number) => (4, number),
+    let of = |target: CompareTarget| etcd::Compare {
+        result: result.into(),
+        target: target.into(),
+        key: compare.key.clone(),
+        range_end: compare.end.clone(),
+        ..etcd::Compare::default()
     };
-    put_number(out, 1, result);
-    put_number(out, 2, target.into());
-    put_bytes(out, 3, &compare.key);
     match &compare.target {
-        Target::Value(value) => put_field(out, 4 + target, value),
-        _ => put_number_always(out, 4 + target, number),
+        &Target::Version(version) => etcd::Compare { version: Some(version), ..of(CompareTarget::Version) },
+        &Target::Create(revision) => etcd::Compare { create_revision: Some(revision), ..of(CompareTarget::Create) },
+        &Target::Mod(revision) => etcd::Compare { mod_revision: Some(revision), ..of(CompareTarget::Mod) },
+        Target::Value(value) => etcd::Compare { value: Some(value.clone()), ..of(CompareTarget::Value) },
+        &Target::Lease(lease) => etcd::Compare { lease: Some(lease), ..of(CompareTarget::Lease) },
     }
-    put_bytes(out, 64, &compare.end);
 }
 
-fn encode_txn(out: &mut Vec<u8>, txn: &Txn, node: usize) {
+fn txn_request(txn: &Txn, node: usize) -> TxnRequest {
+    let request_op = |step: &Step| match step {
+        Step::Range(range) => RequestOp { range: Some(range_request(range)), ..RequestOp::default() },
+        Step::Put(put) => RequestOp { put: Some(put_request(put)), ..RequestOp::default() },
+        Step::Delete(delete) => RequestOp { delete_range: Some(delete_request(delete)), ..RequestOp::default() },
+        Step::Node(next) => RequestOp { txn: Some(txn_request(txn, *next as usize)), ..RequestOp::default() },
+    };
     let node = &txn.nodes[node];
-    node.compares.iter().for_each(|compare| put_message(out, 1, |out| encode_compare(out, compare)));
-    for (branch, steps) in [(2, &node.then), (3, &node.otherwise)] {
-        for step in steps {
-            put_message(out, branch, |out| match step {
-                Step::Range(range) => put_message(out, op_field::RANGE, |out| encode_range(out, range)),
-                Step::Put(put) => put_message(out, op_field::PUT, |out| encode_put(out, put)),
-                Step::Delete(delete) => put_message(out, op_field::DELETE, |out| encode_delete(out, delete)),
-                Step::Node(next) => put_message(out, op_field::TXN, |out| encode_txn(out, txn, *next as usize)),
-            });
-        }
+    TxnRequest {
+        compare: node.compares.iter().map(to_etcd_compare).collect(),
+        success: node.then.iter().map(request_op).collect(),
+        failure: node.otherwise.iter().map(request_op).collect(),
     }
 }
 
-/// The values of a repeated field.
-pub fn repeated_field(message: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
-    fields(message).filter(move |(field, _)| *field == number).map(|(_, value)| value.bytes())
-}
-
-/// Parses an `mvccpb.KeyValue`.
-pub fn decode_record(message: &[u8]) -> Record<'_> {
+/// Parses a `KeyValue` without copying.
+fn decode_record(message: &[u8]) -> Record<'_> {
     let mut record = Record::from_key(&[]);
     for (number, value) in fields(message) {
         match number {
-            1 => record.key = value.bytes(),
-            2 => record.create_revision = value.number(),
-            3 => record.mod_revision = value.number(),
-            4 => record.version = value.number(),
-            5 => record.value = value.bytes(),
-            6 => record.lease = value.number(),
+            KeyValue::KEY => record.key = value.bytes(),
+            KeyValue::CREATE_REVISION => record.create_revision = value.number(),
+            KeyValue::MOD_REVISION => record.mod_revision = value.number(),
+            KeyValue::VERSION => record.version = value.number(),
+            KeyValue::VALUE => record.value = value.bytes(),
+            KeyValue::LEASE => record.lease = value.number(),
             _ => {}
         }
     }
@@ -160,11 +134,11 @@ pub fn build_reply(status: Status, revision: u64, body: impl FnOnce(&mut Vec<u8>
 /// Converts etcd's response to `encode_request(op)` into the realm's reply.
 pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
     let op_field = match op {
-        Op::Put(_) => op_field::PUT,
-        Op::Delete(_) => op_field::DELETE,
-        Op::Txn(_) => op_field::TXN,
+        Op::Put(_) => ResponseOp::PUT,
+        Op::Delete(_) => ResponseOp::DELETE_RANGE,
+        Op::Txn(_) => ResponseOp::TXN,
         Op::Grant(_) => {
-            let granted = [2, 3].map(|field| number_in(response, field));
+            let granted = [LeaseGrantResponse::ID, LeaseGrantResponse::TTL].map(|field| number_in(response, field));
             return build_reply(Status::Ok, header_revision(response), |out| put_u64s(out, granted));
         }
         Op::Revoke { .. } | Op::Compact { .. } => {
@@ -176,24 +150,27 @@ pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
     out
 }
 
-fn put_reply(out: &mut Vec<u8>, op_field: u8, response: &[u8]) {
+fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
     let (start, mut flags) = (reply::begin(out), 0);
     let put_records =
         |out: &mut Vec<u8>, field| repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out));
     match op_field {
-        op_field::RANGE => {
-            put_u64s(out, [number_in(response, 4), repeated_field(response, 2).count() as u64]);
-            put_records(out, 2);
+        ResponseOp::RANGE => {
+            let returned = repeated_field(response, RangeResponse::KVS).count() as u64;
+            put_u64s(out, [number_in(response, RangeResponse::COUNT), returned]);
+            put_records(out, RangeResponse::KVS);
         }
-        op_field::PUT => put_records(out, 2),
-        op_field::DELETE => {
-            put_u64s(out, [number_in(response, 2)]);
-            put_records(out, 3);
+        ResponseOp::PUT => put_records(out, PutResponse::PREV_KV),
+        ResponseOp::DELETE_RANGE => {
+            put_u64s(out, [number_in(response, DeleteRangeResponse::DELETED)]);
+            put_records(out, DeleteRangeResponse::PREV_KVS);
         }
         _ => {
-            flags = u16::from(number_in(response, 2) != 0) * reply_flag::SUCCEEDED;
-            for (op_field, step) in repeated_field(response, 3).filter_map(|step| fields(step).next()) {
-                put_reply(out, op_field as u8, step.bytes());
+            flags = u16::from(number_in(response, TxnResponse::SUCCEEDED) != 0) * reply_flag::SUCCEEDED;
+            for (op_field, step) in
+                repeated_field(response, TxnResponse::RESPONSES).filter_map(|step| fields(step).next())
+            {
+                put_reply(out, op_field, step.bytes());
             }
         }
     }
@@ -202,27 +179,34 @@ fn put_reply(out: &mut Vec<u8>, op_field: u8, response: &[u8]) {
 
 /// Converts a `LeaseTimeToLiveResponse` into the reply to `Query::Lease`.
 pub fn lease_reply(response: &[u8]) -> Vec<u8> {
-    let [lease, remaining_s, granted_s] = [2, 3, 4].map(|field| number_in(response, field));
+    type Response = LeaseTimeToLiveResponse;
+    let [lease, remaining_s, granted_s] =
+        [Response::ID, Response::TTL, Response::GRANTED_TTL].map(|field| number_in(response, field));
     let status = if granted_s == 0 { Status::LeaseNotFound } else { Status::Ok };
     build_reply(status, header_revision(response), |out| {
         let remaining_ms = (remaining_s as i64).max(0) as u64 * 1000;
-        put_u64s(out, [lease, granted_s, remaining_ms, repeated_field(response, 5).count() as u64]);
-        repeated_field(response, 5).for_each(|key| Record::from_key(key).write(false, out));
+        put_u64s(out, [lease, granted_s, remaining_ms, repeated_field(response, Response::KEYS).count() as u64]);
+        repeated_field(response, Response::KEYS).for_each(|key| Record::from_key(key).write(false, out));
     })
 }
 
-/// The ids in a `LeaseLeasesResponse`.
-pub fn lease_ids(response: &[u8]) -> impl Iterator<Item = u64> {
-    repeated_field(response, 2).map(|lease| number_in(lease, 1))
+/// Converts a `LeaseLeasesResponse` into the reply to `Query::Leases`.
+pub fn leases_reply(response: &[u8]) -> Vec<u8> {
+    let leases = || repeated_field(response, LeaseLeasesResponse::LEASES);
+    build_reply(Status::Ok, header_revision(response), |out| {
+        put_u64s(out, [leases().count() as u64]);
+        put_u64s(out, leases().map(|lease| number_in(lease, LeaseId::ID)));
+    })
 }
 
-/// Decodes a watch event. The record of a deletion has only the key and the mod revision.
-pub fn decode_event(message: &[u8]) -> Record<'_> {
-    let record = decode_record(bytes_field(message, 2));
-    if number_in(message, 1) == 0 {
-        record
+/// The record of a watch event. That of a deletion has only the key and the mod revision.
+pub fn event_record(event: &Event) -> Record<'_> {
+    let Some(kv) = &event.kv else { return Record::from_key(&[]) };
+    let KeyValue { create_revision, mod_revision, version, lease, .. } = *kv;
+    if event.kind == EventType::Put as i32 {
+        Record { key: &kv.key, value: &kv.value, create_revision, mod_revision, version, lease, flags: 0 }
     } else {
-        Record { mod_revision: record.mod_revision, ..Record::from_key(record.key) }
+        Record { mod_revision, ..Record::from_key(&kv.key) }
     }
 }
 

@@ -8,11 +8,11 @@ use quorate_bolt::HashKv;
 use quorate_etcd::hash_slice;
 use quorate_realms::kv::HistoryCursor;
 use quorate_realms::kv::move_state::MoveOp;
-use quorate_wire::protobuf::{number_in, put_number};
+use quorate_wire::etcd::{HashKvRequest, rpc};
 
 use crate::links::LinkId;
 use crate::shared::{Result, Shared, join_all, ms};
-use crate::source::{RANGE, build_message, header_revision, probe_request};
+use crate::source::probe_request;
 
 /// The interval between two verifications.
 const INTERVAL_MS: u64 = 300_000;
@@ -23,7 +23,7 @@ const HASH_TIMEOUT: Nanos = ms(120_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberHash {
-    pub value: u64,
+    pub value: u32,
     pub revision: u64,
     pub compact_revision: u64,
 }
@@ -60,13 +60,11 @@ pub fn is_missing(shared: &Shared) -> bool {
 /// Fetches a member's hash at `revision`, or at the member's current revision if that is 0.
 pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result<MemberHash> {
     shared.source_revision(member).await?; // The linearizable read makes the member catch up.
-    let request = build_message(|out| put_number(out, 1, revision));
-    let response =
-        shared.call_many(member, "/etcdserverpb.Maintenance/HashKV", &[&request], HASH_TIMEOUT).await?.concat();
+    let response = shared.call_within(member, rpc::HASH_KV, &HashKvRequest { revision }, HASH_TIMEOUT).await?;
     Ok(MemberHash {
-        value: number_in(&response, 2),
-        revision: if revision == 0 { header_revision(&response) } else { revision },
-        compact_revision: (number_in(&response, 3) as i64).max(0) as u64,
+        value: response.hash,
+        revision: if revision == 0 { response.header.unwrap_or_default().revision } else { revision },
+        compact_revision: response.compact_revision.max(0) as u64,
     })
 }
 
@@ -92,7 +90,7 @@ pub async fn run(shared: &Shared) {
 
 /// Whether `revision` is the member's compaction revision. Two reads determine this much faster than a hash.
 async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Result<bool> {
-    let is_compacted = async |revision| match shared.call(member, RANGE, &probe_request(revision)).await {
+    let is_compacted = async |revision| match shared.call(member, rpc::RANGE, &probe_request(revision)).await {
         Err(failure) if !failure.is_compacted() => Err(failure),
         result => Ok(result.is_err()),
     };
@@ -129,7 +127,7 @@ async fn verify(shared: &Shared) -> Result<()> {
     while !hash_slice(&view, &mut cursor, &mut hash, revision) {
         shared.yield_now().await;
     }
-    let local_hash = u64::from(hash.finish());
+    let local_hash = hash.finish();
     let failure = members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
         format!(
             "at revision {revision}, {} has the hash {} and this cluster has {local_hash}",

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::host_of;
-use quorate_mover::snapshot::{ChecksumVerifier, SNAPSHOT};
+use quorate_mover::snapshot::ChecksumVerifier;
 use quorate_tls::{self as tls, Socket};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{bytes_field, put_bytes};
+use quorate_wire::etcd::{AuthenticateRequest, EmptyRequest, Rpc, SnapshotResponse, rpc};
+use quorate_wire::protobuf::Message;
 
 /// The timeout for connecting and for each read.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,11 +44,10 @@ impl EtcdClient {
         let preface = client.grpc.connect();
         client.send(&preface)?;
         if let Some((name, password)) = user {
-            let (mut request, mut token) = (Vec::new(), Vec::new());
-            put_bytes(&mut request, 1, name.as_bytes());
-            put_bytes(&mut request, 2, password.as_bytes());
-            client.call("/etcdserverpb.Auth/Authenticate", &request, |response| {
-                token.extend_from_slice(bytes_field(response, 2));
+            let (request, mut token) =
+                (AuthenticateRequest { name: name.into(), password: password.into() }, Vec::new());
+            client.call(rpc::AUTHENTICATE, &request, |response| {
+                token = response.token.into();
                 Ok(())
             })?;
             client.grpc.token = token;
@@ -60,9 +60,14 @@ impl EtcdClient {
     }
 
     /// Makes a gRPC call and passes each response message to `on_message`.
-    fn call(&mut self, path: &str, request: &[u8], mut on_message: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    fn call<Request: Message, Response: Message + Default>(
+        &mut self,
+        rpc: Rpc<Request, Response>,
+        request: &Request,
+        mut on_message: impl FnMut(Response) -> Result<()>,
+    ) -> Result<()> {
         let (mut out, mut buf) = (Vec::new(), vec![0; 256 << 10]);
-        self.grpc.call(&mut out, path, request);
+        self.grpc.call(&mut out, rpc.path, &request.encode_to_vec());
         loop {
             self.send(&out)?;
             out.clear();
@@ -74,7 +79,9 @@ impl EtcdClient {
             for event in self.grpc.receive(&buf[..count], &mut out).map_err(|error| with_context(&error))? {
                 match event {
                     GrpcEvent::Ready => {}
-                    GrpcEvent::Message(_, message) => on_message(&message)?,
+                    GrpcEvent::Message(_, message) => {
+                        on_message(Response::decode(&message[..]).map_err(|error| with_context(&error))?)?
+                    }
                     GrpcEvent::Ended(_, 0, _) => return Ok(()),
                     GrpcEvent::Ended(_, code, text) => {
                         bail!("{} rejected the request: {text} (code {code})", self.endpoint);
@@ -87,11 +94,10 @@ impl EtcdClient {
     /// Passes a snapshot to `write` as it arrives. Returns its length after checking the checksum at its end.
     pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<u64> {
         let (mut checksum, mut length) = (ChecksumVerifier::default(), 0);
-        self.call(SNAPSHOT, &[], |response| {
-            let blob = bytes_field(response, 3);
-            checksum.update(blob);
+        self.call(rpc::SNAPSHOT, &EmptyRequest {}, |SnapshotResponse { blob, .. }| {
+            checksum.update(&blob);
             length += blob.len() as u64;
-            write(blob)
+            write(&blob)
         })?;
         match checksum.is_valid() {
             true => Ok(length),

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::DecodeError;
 use super::hpack::{self, Decoder};
 use super::http2::{
     INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_reset, put_settings,
@@ -16,6 +17,17 @@ pub enum GrpcEvent {
     Message(u32, Vec<u8>),
     /// A call has ended: its stream, status code and status text.
     Ended(u32, u8, String),
+}
+
+/// A failure of the whole connection.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GrpcError {
+    #[error(transparent)]
+    Malformed(#[from] DecodeError),
+    #[error("the server sent GOAWAY: {}", .0.escape_ascii())]
+    GoAway(Vec<u8>),
+    #[error("a call ended without grpc-status")]
+    MissingStatus,
 }
 
 /// The status code reported for a stream that the server has reset: UNAVAILABLE.
@@ -64,6 +76,7 @@ pub struct GrpcClient {
 const WINDOW_UPDATE_BYTES: u32 = 1 << 30;
 
 impl GrpcClient {
+    /// Resets the client for a new connection. Returns the first bytes to send.
     pub fn connect(&mut self) -> Vec<u8> {
         let (token, authority) = (std::mem::take(&mut self.token), std::mem::take(&mut self.authority));
         let window = INITIAL_WINDOW.into();
@@ -82,6 +95,7 @@ impl GrpcClient {
         out
     }
 
+    /// Whether the connection's send window has space for a message of this size.
     pub fn has_window(&self, bytes: usize) -> bool {
         self.window > bytes as i64 + 100
     }
@@ -184,17 +198,19 @@ impl GrpcClient {
         }
     }
 
+    /// Starts a unary call, without flow control. Returns its stream id.
     pub fn call(&mut self, out: &mut Vec<u8>, path: &str, message: &[u8]) -> u32 {
         let stream = self.start_call(out, path);
         self.write_message(out, stream, message, true);
         stream
     }
 
-    pub fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Vec<GrpcEvent>, String> {
+    /// Processes bytes from the server. Appends acknowledgements and unblocked messages to `out`.
+    pub fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Vec<GrpcEvent>, GrpcError> {
         self.input.extend_from_slice(bytes);
         let (input, mut events) = (std::mem::take(&mut self.input), Vec::new());
         let mut rest = &input[..];
-        while let Some(frame) = parse_frame(rest).map_err(|error| error.0)? {
+        while let Some(frame) = parse_frame(rest)? {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
             let (stream, end_stream) = (frame.stream, frame.flags & frame::END_STREAM != 0);
             match frame.kind {
@@ -208,18 +224,16 @@ impl GrpcClient {
                     out.extend_from_slice(frame.body);
                 }
                 frame::WINDOW_UPDATE if stream == 0 => {
-                    self.window += i64::from(frame.read_u32(0).map_err(|error| error.0)?);
+                    self.window += i64::from(frame.read_u32(0)?);
                 }
                 frame::WINDOW_UPDATE => {
-                    let increment = i64::from(frame.read_u32(0).map_err(|error| error.0)?);
-                    self.calls.entry(stream).and_modify(|message_buf| message_buf.window += increment);
+                    let increment = i64::from(frame.read_u32(0)?);
+                    self.calls.entry(stream).and_modify(|call| call.window += increment);
                 }
                 frame::RST_STREAM if self.calls.remove(&stream).is_some() => {
                     events.push(GrpcEvent::Ended(stream, RESET_STATUS, "reset".into()));
                 }
-                frame::GOAWAY => {
-                    return Err(format!("the server sent GOAWAY: {}", frame.body.escape_ascii()));
-                }
+                frame::GOAWAY => return Err(GrpcError::GoAway(frame.body.to_vec())),
                 frame::HEADERS => {
                     let (mut code, mut text) = (None, String::new());
                     let on_header = |name: &[u8], value: &[u8]| match name {
@@ -227,10 +241,10 @@ impl GrpcClient {
                         b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),
                         _ => {}
                     };
-                    let block = frame.content().map_err(|error| error.0)?;
-                    self.header_decoder.decode(block, on_header).map_err(|error| error.0)?;
+                    let block = frame.content()?;
+                    self.header_decoder.decode(block, on_header)?;
                     if end_stream && self.calls.remove(&stream).is_some() {
-                        let code = code.ok_or("a call ended without grpc-status")?;
+                        let code = code.ok_or(GrpcError::MissingStatus)?;
                         events.push(GrpcEvent::Ended(stream, code, text));
                     }
                 }
@@ -240,7 +254,7 @@ impl GrpcClient {
                         continue;
                     };
                     refill_window(out, stream, unacked_bytes, frame.body.len());
-                    message_buf.extend_from_slice(frame.content().map_err(|error| error.0)?);
+                    message_buf.extend_from_slice(frame.content()?);
                     while let Some((prefix, body)) = message_buf.split_first_chunk::<5>() {
                         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
                         let Some(message) = body.get(..length) else { break };

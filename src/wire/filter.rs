@@ -6,7 +6,7 @@ mod parse;
 use parse::{Expr, Operator};
 use serde_json::Value;
 
-use super::pattern::{self, Pattern};
+use super::pattern::{self, Pattern, PatternError};
 
 /// The type of a field. A field that a row omits has its type's zero value.
 #[derive(Debug, PartialEq)]
@@ -26,6 +26,32 @@ pub type Fields = [(&'static str, FieldType)];
 /// The maximum number of regular expressions in a filter.
 const PATTERNS_MAX: usize = 16;
 const TERMS_MAX: usize = 128;
+
+/// An invalid filter. The texts are Consul's, except those about limits.
+#[derive(Debug, thiserror::Error)]
+#[error("Failed to create boolean expression evaluator: {0}")]
+pub struct FilterError(Reason);
+
+#[derive(Debug, thiserror::Error)]
+enum Reason {
+    #[error("{line}:{column} ({offset}): no match found, expected: {expected}")]
+    Syntax { line: usize, column: usize, offset: usize, expected: &'static str },
+    /// A syntax error for which Consul reports no position.
+    #[error("{0}")]
+    Malformed(&'static str),
+    #[error("Selector {0:?} is not valid")]
+    UnknownSelector(String),
+    #[error("Invalid match operator {operator:?} for selector {selector:?}")]
+    WrongOperator { operator: &'static str, selector: String },
+    #[error("Failed to coerce value {value:?} for selector {selector:?}")]
+    WrongType { value: String, selector: String },
+    #[error("Failed to compile regular expression {0:?}: {1}")]
+    Pattern(String, PatternError),
+    #[error("a filter has at most {PATTERNS_MAX} regular expressions")]
+    TooManyPatterns,
+    #[error("a filter has at most {TERMS_MAX} terms")]
+    TooManyTerms,
+}
 
 #[derive(Debug)]
 pub struct Filter {
@@ -51,21 +77,20 @@ enum Condition {
 }
 
 impl Filter {
-    /// Parses and type-checks a filter. The error texts are Consul's.
-    pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, String> {
+    /// Parses and type-checks a filter.
+    pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, FilterError> {
         let (mut pattern_count, mut term_count) = (0, 0);
         let mut predicate = |term: parse::Comparison| {
             pattern_count += usize::from(term.operator == Operator::Matches);
             term_count += 1;
             match pattern_count > PATTERNS_MAX {
-                true => Err(format!("a filter has at most {PATTERNS_MAX} regular expressions")),
-                false if term_count > TERMS_MAX => Err(format!("a filter has at most {TERMS_MAX} terms")),
+                true => Err(Reason::TooManyPatterns),
+                false if term_count > TERMS_MAX => Err(Reason::TooManyTerms),
                 false => Predicate::new(term, fields),
             }
         };
         let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut predicate));
-        expr.map(|expr| Filter { expr, cost: pattern_count.max(1) + term_count / 8 })
-            .map_err(|error| format!("Failed to create boolean expression evaluator: {error}"))
+        expr.map(|expr| Filter { expr, cost: pattern_count.max(1) + term_count / 8 }).map_err(FilterError)
     }
 
     pub fn matches(&self, row: &Value) -> bool {
@@ -74,13 +99,11 @@ impl Filter {
 }
 
 impl Predicate {
-    fn new(term: parse::Comparison, fields: &'static Fields) -> Result<Predicate, String> {
+    fn new(term: parse::Comparison, fields: &'static Fields) -> Result<Predicate, Reason> {
         let parse::Comparison { path, operator, negated, value } = term;
         let selector = path.join(".");
         let field_type = type_at_path(fields, &path)?;
-        let operator_error =
-            || Err(format!("Invalid match operator {:?} for selector {selector:?}", operator.name(negated)));
-        let coercion_error = || format!("Failed to coerce value {value:?} for selector {selector:?}");
+        let coercion_error = || Reason::WrongType { value: value.clone(), selector: selector.clone() };
         let condition = match (operator, field_type) {
             (Operator::Equal, FieldType::Text) => Condition::Equal(value.into()),
             (Operator::Equal, FieldType::Integer) => {
@@ -90,12 +113,11 @@ impl Predicate {
                 Condition::Equal(parse_bool(&value).ok_or_else(coercion_error)?.into())
             }
             (Operator::In, FieldType::Text | FieldType::StringList | FieldType::Map(_)) => Condition::Contains(value),
-            (Operator::Matches, FieldType::Text) => Condition::Matches(
-                pattern::compile(&value)
-                    .map_err(|error| format!("Failed to compile regular expression {value:?}: {error}"))?,
-            ),
+            (Operator::Matches, FieldType::Text) => {
+                Condition::Matches(pattern::compile(&value).map_err(|error| Reason::Pattern(value, error))?)
+            }
             (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => Condition::Empty,
-            _ => return operator_error(),
+            _ => return Err(Reason::WrongOperator { operator: operator.name(negated), selector }),
         };
         Ok(Predicate { path, fields, condition, negated })
     }
@@ -152,8 +174,8 @@ impl Predicate {
     }
 }
 
-fn type_at_path(fields: &'static Fields, path: &[String]) -> Result<&'static FieldType, String> {
-    let invalid = |len: usize| format!("Selector {:?} is not valid", path[..len].join("."));
+fn type_at_path(fields: &'static Fields, path: &[String]) -> Result<&'static FieldType, Reason> {
+    let invalid = |len: usize| Reason::UnknownSelector(path[..len].join("."));
     let mut current: Option<&'static FieldType> = None;
     for (index, name) in path.iter().enumerate() {
         let nested_fields = match current {

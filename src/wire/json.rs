@@ -12,30 +12,7 @@ use serde_json::{Map, Value};
 
 use super::DecodeError;
 use super::protobuf::{self, fields, put_field, put_number_always, take_varint};
-
-/// A message's schema: its fields, and the first and last field number of its oneof.
-#[derive(Debug)]
-pub struct Message(pub &'static [Field], pub [u8; 2]);
-
-#[derive(Debug)]
-pub struct Field {
-    pub number: u8,
-    pub name: &'static str,
-    pub kind: Kind,
-    pub repeated: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum Kind {
-    Signed,
-    Unsigned,
-    Bool,
-    Text,
-    Bytes,
-    /// The names of the values, indexed by number.
-    Enum(&'static [&'static str]),
-    Message(&'static Message),
-}
+use super::schema::{Field, Kind, Schema};
 
 /// The maximum nesting depth of messages.
 const DEPTH_MAX: u32 = 140;
@@ -119,24 +96,24 @@ fn invalid_value(field: &Field, value: &Value) -> DecodeError {
 }
 
 /// Converts a JSON object to a protobuf message and appends it. Ignores unknown fields.
-pub fn to_protobuf(schema: &Message, value: &Value, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+pub fn to_protobuf(schema: &Schema, value: &Value, out: &mut Vec<u8>) -> Result<(), DecodeError> {
     encode_message(schema, value, out, DEPTH_MAX)
 }
 
-fn encode_message(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
+fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
     let Value::Object(object) = value else { return Err(DecodeError("expected a JSON object".into())) };
     if depth == 0 {
         return Err(DecodeError("the request is nested too deeply".into()));
     }
     let (mut seen_fields, mut has_oneof) = (0u64, false);
     for (name, value) in object {
-        let Some(index) = schema.0.iter().position(|field| matches_name(field.name, name)) else { continue };
-        let field = &schema.0[index];
+        let Some(index) = schema.fields.iter().position(|field| matches_name(field.name, name)) else { continue };
+        let field = &schema.fields[index];
         if seen_fields & 1 << index != 0 {
             return Err(DecodeError(format!("duplicate field {name:?}"))); // The field appears in both snake case and camel case.
         }
         seen_fields |= 1 << index;
-        let is_in_oneof = (schema.1[0]..=schema.1[1]).contains(&field.number) && !value.is_null();
+        let is_in_oneof = schema.oneof.contains(&field.number) && !value.is_null();
         if is_in_oneof && std::mem::replace(&mut has_oneof, true) {
             return Err(DecodeError(format!("{name} cannot be set beside another field of the same oneof")));
         }
@@ -205,7 +182,7 @@ fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> 
         }
         Kind::Message(schema) => {
             let mut inner = Vec::new();
-            encode_message(schema, value, &mut inner, depth - 1)?;
+            encode_message(schema(), value, &mut inner, depth - 1)?;
             put_field(out, field.number, &inner);
         }
     }
@@ -227,27 +204,8 @@ fn integral_float(value: &Value) -> Option<i64> {
     value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 9e15).map(|number| number as i64)
 }
 
-/// Validates a message against its schema. The error texts are those of Go's protobuf library.
-pub fn validate(schema: &Message, message: &[u8]) -> Result<(), &'static str> {
-    let mut reader = fields(message);
-    for (number, value) in &mut reader {
-        let field = schema.0.iter().find(|field| u64::from(field.number) == number);
-        match (field.map(|field| field.kind), value) {
-            (Some(Kind::Text), protobuf::Value::Bytes(text)) if std::str::from_utf8(text).is_err() => {
-                return Err("string field contains invalid UTF-8");
-            }
-            (Some(Kind::Message(schema)), protobuf::Value::Bytes(inner)) => validate(schema, inner)?,
-            _ => {}
-        }
-    }
-    if reader.is_valid() { Ok(()) } else { Err(INVALID_WIRE_FORMAT) }
-}
-
-/// Go's error for a malformed message. Go varies the kind of space after the colon between builds.
-pub const INVALID_WIRE_FORMAT: &str = "proto: cannot parse invalid wire-format data";
-
 /// Converts a protobuf message to the text of a JSON object, with its fields in the order of the schema.
-pub fn from_protobuf(schema: &Message, message: &[u8]) -> String {
+pub fn from_protobuf(schema: &Schema, message: &[u8]) -> String {
     let mut out = String::new();
     write_object(schema, message, &mut out);
     out
@@ -265,10 +223,10 @@ pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
-fn write_object(schema: &Message, message: &[u8], out: &mut String) {
+fn write_object(schema: &Schema, message: &[u8], out: &mut String) {
     out.push('{');
-    for field in schema.0 {
-        let mut values = fields(message).filter(|(number, _)| *number == u64::from(field.number)).map(|entry| entry.1);
+    for field in schema.fields {
+        let mut values = fields(message).filter(|(number, _)| *number == field.number).map(|entry| entry.1);
         let Some(first) = values.next() else { continue };
         out.extend([if out.ends_with('{') { "\"" } else { ",\"" }, field.name, "\":"]);
         if !field.repeated {
@@ -309,41 +267,9 @@ fn write_value(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
             Some(name) => write!(out, "\"{name}\""),
             None => write!(out, "{}", number as i64),
         },
-        Kind::Message(schema) => return write_object(schema, value.bytes(), out),
+        Kind::Message(schema) => return write_object(schema(), value.bytes(), out),
     };
     result.expect("writing to a string cannot fail");
-}
-
-/// Declares message schemas, such as `Pair { 1 key bytes, 2 count i64 }`. In `Pair one_of 3 5 { ... }`, fields 3 to 5 form a
-/// oneof.
-#[macro_export]
-macro_rules! messages {
-    ($($Name:ident $(one_of $from:literal $to:literal)? { $($number:literal $name:ident $kind:tt),* $(,)? })*) => {
-        $(pub static $Name: $crate::json::Message = $crate::json::Message(&[
-            $($crate::messages!(@field $number $name $kind)),*
-        ], $crate::messages!(@one_of $($from $to)?));)*
-    };
-    (@one_of) => { [0, 0] };
-    (@one_of $from:literal $to:literal) => { [$from, $to] };
-    (@field $number:literal $name:ident [$kind:tt]) => {
-        $crate::json::Field {
-            number: $number, name: stringify!($name), kind: $crate::messages!(@kind $kind), repeated: true,
-        }
-    };
-    (@field $number:literal $name:ident $kind:tt) => {
-        $crate::json::Field {
-            number: $number, name: stringify!($name), kind: $crate::messages!(@kind $kind), repeated: false,
-        }
-    };
-    (@kind i64) => { $crate::json::Kind::Signed };
-    (@kind u64) => { $crate::json::Kind::Unsigned };
-    // A u32 must appear as an unquoted JSON number. An enum without names produces exactly that.
-    (@kind u32) => { $crate::json::Kind::Enum(&[]) };
-    (@kind bool) => { $crate::json::Kind::Bool };
-    (@kind text) => { $crate::json::Kind::Text };
-    (@kind bytes) => { $crate::json::Kind::Bytes };
-    (@kind ($($value:ident)*)) => { $crate::json::Kind::Enum(&[$(stringify!($value)),*]) };
-    (@kind $Message:ident) => { $crate::json::Kind::Message(&$Message) };
 }
 
 #[cfg(test)]
@@ -351,30 +277,27 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    messages! {
-        INNER { 1 key bytes, 2 mod_revision i64, 3 kind (PUT DELETE) }
-        OUTER one_of 3 4 { 1 header INNER, 2 all [INNER], 3 id u64, 4 more bool, 5 reason text, 6 flags [(A B)] }
-    }
+    use crate::etcd::{Compare, ResponseHeader, WatchCreateRequest, WatchResponse};
+    use crate::schema::HasSchema;
 
     #[test]
     fn a_message_round_trips() {
-        let value = json!({
-            "header": { "key": "AP8=", "mod_revision": "-5" },
-            "all": [{ "kind": "DELETE" }, {}],
-            "id": "18446744073709551615",
-            "reason": "a \"word\"",
-            "flags": ["B"]
+        let convert = |schema, value: &Value| {
+            let mut message = Vec::new();
+            to_protobuf(schema, value, &mut message).unwrap();
+            from_protobuf(schema, &message)
+        };
+        let response = json!({
+            "header": { "cluster_id": "18446744073709551615", "revision": "-5" },
+            "cancel_reason": "a \"word\"",
+            "events": [{ "type": "DELETE", "kv": { "key": "AP8=" } }, {}],
         });
-        let mut message = Vec::new();
-        to_protobuf(&OUTER, &value, &mut message).unwrap();
-        assert_eq!(from_protobuf(&OUTER, &message).parse::<Value>().unwrap(), value);
-        let mut camel = Vec::new();
-        let camel_json = json!({
-            "header": { "modRevision": -5, "key": "AP9", "kind": "SING" }, "unknown": [1, 2], "more": null
-        });
-        to_protobuf(&OUTER, &camel_json, &mut camel).unwrap();
-        assert_eq!(from_protobuf(&OUTER, &camel), r#"{"header":{"key":"AP8=","mod_revision":"-5"}}"#);
+        let request = json!({ "filters": ["NODELETE"] });
+        for (schema, value) in [(WatchResponse::schema(), response), (WatchCreateRequest::schema(), request)] {
+            assert_eq!(convert(schema, &value).parse::<Value>().unwrap(), value);
+        }
+        let lenient = json!({ "modRevision": -5, "key": "AP9", "target": "SING", "unknown": [1, 2], "value": null });
+        assert_eq!(convert(Compare::schema(), &lenient), r#"{"key":"AP8=","mod_revision":"-5"}"#);
     }
 
     #[test]
@@ -387,35 +310,23 @@ mod tests {
     }
 
     #[test]
-    fn malformed_message_bytes_are_an_error() {
-        for (bytes, expected) in [
-            (&[0x2a, 1, b'x'][..], Ok(())),
-            (&[0x2a, 1, 0xff], Err("string field contains invalid UTF-8")),
-            (&[0x0a, 2, 0x0a, 5], Err(INVALID_WIRE_FORMAT)),
-            (&[0x3a, 2, 0x0a, 5], Ok(())), // An unknown field is not validated.
-            (&[0x0a], Err(INVALID_WIRE_FORMAT)),
-        ] {
-            assert_eq!(validate(&OUTER, bytes), expected, "{bytes:?}");
-        }
-    }
-
-    #[test]
     fn schema_mismatches_are_reported() {
-        for (value, expected) in [
-            (json!({ "id": "x" }), "id"),
-            (json!({ "header": { "key": "*" } }), "key"),
-            (json!({ "header": { "key": "Yg=" } }), "key"),
-            (json!({ "more": 1 }), "more"),
-            (json!({ "all": [{ "kind": true }] }), "kind"),
-            (json!([]), "object"),
-            (json!({ "all": {} }), "all"),
-            (json!({ "id": "+1" }), "id"),
-            (json!({ "id": " 1" }), "id"),
-            (json!({ "id": "1.5" }), "id"),
-            (json!({ "id": 1, "more": false }), "more cannot be set beside another"),
-            (json!({ "header": { "mod_revision": 1, "modRevision": 1 } }), "duplicate field"),
+        let (header, watch, compare) = (ResponseHeader::schema(), WatchResponse::schema(), Compare::schema());
+        for (schema, value, expected) in [
+            (header, json!({ "member_id": "x" }), "member_id"),
+            (header, json!({ "member_id": "+1" }), "member_id"),
+            (header, json!({ "member_id": " 1" }), "member_id"),
+            (header, json!({ "member_id": "1.5" }), "member_id"),
+            (header, json!([]), "object"),
+            (watch, json!({ "created": 1 }), "created"),
+            (watch, json!({ "events": [{ "type": true }] }), "type"),
+            (watch, json!({ "events": {} }), "events"),
+            (compare, json!({ "key": "*" }), "key"),
+            (compare, json!({ "key": "Yg=" }), "key"),
+            (compare, json!({ "lease": 1, "version": 0 }), "version cannot be set beside another"),
+            (compare, json!({ "mod_revision": 1, "modRevision": 1 }), "duplicate field"),
         ] {
-            let error = to_protobuf(&OUTER, &value, &mut Vec::new()).unwrap_err().0;
+            let error = to_protobuf(schema, &value, &mut Vec::new()).unwrap_err().0;
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -7,13 +7,14 @@
 //! |---|---|
 //! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`], [`websocket`], [`gzip`] |
 //! | HTTP/2 and gRPC | [`server`], [`client`], [`http2`] (frames), [`hpack`] (headers) |
-//! | protocol buffers | [`protobuf`], [`json`] (the JSON mapping) |
 //! | timestamps | [`date`] |
+//! | protocol buffers | [`etcd`] (the messages), [`schema`], [`protobuf`] (field by field), [`json`] (the JSON mapping) |
 //! | Consul's formats | [`hcl`], [`filter`], [`pattern`], [`msgpack`], [`tar`] |
 
 pub mod chunks;
 pub mod client;
 pub mod date;
+pub mod etcd;
 pub mod filter;
 pub mod gzip;
 pub mod hcl;
@@ -26,6 +27,7 @@ pub mod msgpack;
 pub mod pattern;
 pub mod protobuf;
 pub mod response;
+pub mod schema;
 pub mod server;
 pub mod tar;
 pub mod websocket;

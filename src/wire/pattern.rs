@@ -25,13 +25,26 @@ const CACHE_CAPACITY: usize = 800;
 /// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.
 const MATCH_LEN_MAX: usize = 16 << 10;
 
-const TOO_LARGE: &str = "the pattern is too large; shorten it or use fewer repetitions";
+/// The reason why a pattern is rejected. The texts are meant for the client.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum PatternError {
+    #[error("the pattern is too large; shorten it or use fewer repetitions")]
+    TooLarge,
+    #[error("the pattern has too many Unicode classes")]
+    TooManyClasses,
+    #[error("with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p")]
+    CannotFoldCase,
+    #[error("unknown flag {0:?}")]
+    UnknownFlag(char),
+    #[error(transparent)]
+    Syntax(#[from] Error),
+}
 
 #[derive(Clone, Debug)]
 pub struct Pattern(Arc<Regex>);
 
 /// A compiled pattern or its compile error.
-type CompileResult = Result<Pattern, String>;
+type CompileResult = Result<Pattern, PatternError>;
 
 /// An approximate LRU cache with two generations. When `current` is full, it replaces `previous`. A hit in `previous` moves the
 /// entry to `current`.
@@ -46,10 +59,10 @@ thread_local! {
     static PATTERNS: RefCell<PatternCache> = RefCell::default();
 }
 
-/// Compiles a pattern or finds it in the cache. The error text is meant for the client.
+/// Compiles a pattern or finds it in the cache.
 pub fn compile(text: &str) -> CompileResult {
     if text.len() > PATTERN_LEN_MAX {
-        return Err(TOO_LARGE.into());
+        return Err(PatternError::TooLarge);
     }
     PATTERNS.with_borrow_mut(|cache| cache.get(text))
 }
@@ -96,8 +109,8 @@ fn compile_uncached(text: &str) -> CompileResult {
         .dfa_size_limit(COMPILED_SIZE_MAX)
         .build();
     regex.map(|regex| Pattern(regex.into())).map_err(|error| match error {
-        Error::CompiledTooBig(_) => TOO_LARGE.into(),
-        error => error.to_string(),
+        Error::CompiledTooBig(_) => PatternError::TooLarge,
+        error => error.into(),
     })
 }
 
@@ -118,7 +131,7 @@ mod tests {
         }
         let count_before = compile_count();
         (0..CACHE_CAPACITY).for_each(|n| drop(compile(&format!("{n}"))));
-        assert_eq!(compile_count(), count_before, "so many are kept");
+        assert_eq!(compile_count(), count_before, "the cache holds this many patterns");
         for n in 0..2 * CACHE_CAPACITY {
             compile(&format!("x{n}")).unwrap();
         }
@@ -129,7 +142,7 @@ mod tests {
     fn oversized_patterns_are_rejected() {
         let long_pattern = "a".repeat(PATTERN_LEN_MAX + 1);
         for text in ["(a{100}){100}", r"\pL{100}", "((((a{9}){9}){9}){9}){9}", &long_pattern] {
-            assert_eq!(compile(text).unwrap_err(), TOO_LARGE, "{text:.80}");
+            assert_eq!(compile(text).unwrap_err(), PatternError::TooLarge, "{text:.80}");
         }
         let names = (0..40).map(|n| format!("db-{n}.example")).collect::<Vec<_>>().join("|");
         // The first two patterns took seconds to compile with Unicode classes.

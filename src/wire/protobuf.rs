@@ -1,4 +1,15 @@
-//! Protocol buffers, read and written field by field without intermediate structs.
+//! Protocol buffers, read and written field by field, without allocations or intermediate structs.
+//!
+//! This module serves the hot path, and messages whose size a client controls. The field numbers are constants of the messages in
+//! [`crate::etcd`]. Other code uses those messages as prost structs.
+
+pub use prost::{DecodeError, Message};
+
+/// Wire types.
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED64: u64 = 1;
+const WIRE_LEN: u64 = 2;
+const WIRE_FIXED32: u64 = 5;
 
 /// A field's value, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,15 +57,15 @@ impl<'a> Fields<'a> {
             Some(bytes)
         };
         let value = match key & 7 {
-            0 => Value::Varint(take_varint(&mut self.rest)?),
-            1 => Value::Fixed(u64::from_le_bytes(take_fixed(8)?.try_into().ok()?)),
-            2 => {
+            WIRE_VARINT => Value::Varint(take_varint(&mut self.rest)?),
+            WIRE_FIXED64 => Value::Fixed(u64::from_le_bytes(take_fixed(8)?.try_into().ok()?)),
+            WIRE_LEN => {
                 let length = usize::try_from(take_varint(&mut self.rest)?).ok()?;
                 let (bytes, rest) = self.rest.split_at_checked(length)?;
                 self.rest = rest;
                 Value::Bytes(bytes)
             }
-            5 => Value::Fixed(u64::from(u32::from_le_bytes(take_fixed(4)?.try_into().ok()?))),
+            WIRE_FIXED32 => Value::Fixed(u64::from(u32::from_le_bytes(take_fixed(4)?.try_into().ok()?))),
             _ => return None,
         };
         (key >> 3 > 0).then_some((key >> 3, value))
@@ -100,12 +111,8 @@ pub fn varint_len(number: u64) -> usize {
     (64 - (number | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Wire types.
-const WIRE_VARINT: u64 = 0;
-const WIRE_LEN: u64 = 2;
-
-fn put_tag(out: &mut Vec<u8>, field: u8, wire_type: u64) {
-    put_varint(out, u64::from(field) << 3 | wire_type);
+fn put_tag(out: &mut Vec<u8>, field: u64, wire_type: u64) {
+    put_varint(out, field << 3 | wire_type);
 }
 
 /// The number of bytes that [`put_bytes`] appends for a field number below 16.
@@ -119,34 +126,42 @@ pub fn number_len(number: u64) -> usize {
 }
 
 /// Appends a length-delimited field, even if it is empty.
-pub fn put_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+pub fn put_field(out: &mut Vec<u8>, field: u64, bytes: &[u8]) {
     put_tag(out, field, WIRE_LEN);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
+/// Appends the tag and the length of a length-delimited field whose number is below 16.
+#[inline]
+pub fn put_prefix(out: &mut Vec<u8>, field: u64, length: usize) {
+    debug_assert!(field < 16);
+    out.push((field << 3 | WIRE_LEN) as u8);
+    put_varint(out, length as u64);
+}
+
 /// Appends a length-delimited field, unless it is empty.
-pub fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+pub fn put_bytes(out: &mut Vec<u8>, field: u64, bytes: &[u8]) {
     if !bytes.is_empty() {
         put_field(out, field, bytes);
     }
 }
 
 /// Appends a varint field, unless it is 0.
-pub fn put_number(out: &mut Vec<u8>, field: u8, value: u64) {
+pub fn put_number(out: &mut Vec<u8>, field: u64, value: u64) {
     if value != 0 {
         put_number_always(out, field, value);
     }
 }
 
 /// Appends a varint field, even if it is 0.
-pub fn put_number_always(out: &mut Vec<u8>, field: u8, value: u64) {
+pub fn put_number_always(out: &mut Vec<u8>, field: u64, value: u64) {
     put_tag(out, field, WIRE_VARINT);
     put_varint(out, value);
 }
 
 /// Appends a nested message, whose fields `write` appends.
-pub fn put_message(out: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_message(out: &mut Vec<u8>, field: u64, write: impl FnOnce(&mut Vec<u8>)) {
     put_tag(out, field, WIRE_LEN);
     out.push(0);
     let start = out.len();
@@ -166,6 +181,16 @@ pub fn put_message(out: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>
         rest >>= 7;
     }
     out[start - 1 + extra_bytes] &= 0x7f;
+}
+
+/// Appends the fields of a prost message.
+pub fn put_fields(out: &mut Vec<u8>, message: &impl Message) {
+    message.encode(out).expect("a vector grows as needed");
+}
+
+/// The values of a repeated length-delimited field.
+pub fn repeated_field(message: &[u8], field_number: u64) -> impl Iterator<Item = &[u8]> {
+    fields(message).filter(move |(field, _)| *field == field_number).map(|(_, value)| value.bytes())
 }
 
 /// The first length-delimited field with this number, or an empty slice.

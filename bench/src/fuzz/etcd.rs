@@ -1,7 +1,8 @@
 //! Fuzz targets for the codecs of the etcd door. The inputs are corrupted HPACK blocks and JSON from real clients and servers.
 
 use quorate_base::Rng;
-
+use quorate_wire::etcd::{PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchResponse};
+use quorate_wire::schema::HasSchema;
 use quorate_wire::{hpack, json};
 
 use super::corrupt;
@@ -41,21 +42,6 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
 /// Requests to etcd's gateway, and its responses.
 const JSON_SAMPLES: &str = include_str!("captured/json.txt");
 
-quorate_wire::messages! {
-    HEADER { 1 cluster_id u64, 2 member_id u64, 3 revision i64, 4 raft_term u64 }
-    PAIR { 1 key bytes, 2 create_revision i64, 3 mod_revision i64, 4 version i64, 5 value bytes, 6 lease i64 }
-    RANGE {
-        1 key bytes, 2 range_end bytes, 3 limit i64, 5 sort_order (NONE ASCEND DESCEND),
-        6 sort_target (KEY VERSION CREATE MOD VALUE), 8 prev_kv bool
-    }
-    COMPARE { 1 result (EQUAL GREATER LESS NOT_EQUAL), 2 target (VERSION CREATE MOD VALUE LEASE), 3 key bytes, 7 value bytes }
-    OP { 1 request_range RANGE, 2 request_put PAIR, 3 request_delete_range RANGE, 4 request_txn ALL }
-    ALL {
-        1 header HEADER, 2 kvs [PAIR], 3 compare [COMPARE], 4 success [OP], 5 failure [OP], 6 error text, 7 keys [bytes],
-        8 count i64, 9 prev_kv PAIR, 10 more bool, 11 key bytes, 12 value bytes, 13 range_end bytes, 14 limit [i64]
-    }
-}
-
 /// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip through JSON.
 pub fn fuzz_json(rng: &mut Rng) -> bool {
     let lines: Vec<&str> = JSON_SAMPLES.lines().collect();
@@ -70,17 +56,21 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         }
         _ => corrupt(rng, &mut text),
     }
+    let requests = [PutRequest::schema(), RangeRequest::schema(), TxnRequest::schema()];
+    let responses = [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
+    let schema = *rng.pick([requests, responses].as_flattened());
     let mut accepted = false;
     for value in json::parse_values(&text) {
         let mut message = Vec::new();
-        let Ok(Ok(())) = value.map(|value| json::to_protobuf(&ALL, &value, &mut message)) else {
+        let Ok(Ok(())) = value.map(|value| json::to_protobuf(schema, &value, &mut message)) else {
             return false;
         };
-        assert_eq!(json::validate(&ALL, &message), Ok(()));
-        let json_text = json::from_protobuf(&ALL, &message);
+        assert_eq!(schema.validate(&message), Ok(()));
+        let json_text = json::from_protobuf(schema, &message);
         let mut reencoded = Vec::new();
-        json::to_protobuf(&ALL, &json_text.parse().expect("it is JSON"), &mut reencoded).expect("it was written here");
-        assert_eq!(json::from_protobuf(&ALL, &reencoded), json_text);
+        json::to_protobuf(schema, &json_text.parse().expect("it is JSON"), &mut reencoded)
+            .expect("it was written here");
+        assert_eq!(json::from_protobuf(schema, &reencoded), json_text);
         accepted = true;
     }
     accepted

@@ -1,8 +1,9 @@
 //! The bucket `key`, which holds all changes of keys that compaction has not removed.
 
+use quorate_wire::etcd::KeyValue;
 use quorate_wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
 
-use super::ensure_valid;
+use crate::InvalidRecord;
 
 /// Identifies a change. All changes of a transaction share `main`, and `sub` numbers them from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,7 +17,7 @@ const REVISION_BYTES: usize = 17;
 const TOMBSTONE: u8 = b't';
 
 impl Revision {
-    pub fn decode(bytes: &[u8]) -> Result<Revision, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Revision, InvalidRecord> {
         let parse = || {
             let (main, rest) = bytes.split_first_chunk::<8>()?;
             let sub = rest.strip_prefix(b"_")?.try_into().ok()?;
@@ -24,7 +25,7 @@ impl Revision {
         };
         let fits_i64 = |number| i64::try_from(number).is_ok();
         let parsed = parse().filter(|revision| fits_i64(revision.main) && fits_i64(revision.sub));
-        parsed.ok_or_else(|| "it is not a revision".to_owned())
+        parsed.ok_or(InvalidRecord::Malformed("revision"))
     }
 
     pub fn encode(self) -> [u8; REVISION_BYTES] {
@@ -52,7 +53,7 @@ pub struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    pub fn decode(key: &'a [u8], value: &'a [u8]) -> Result<Change<'a>, String> {
+    pub fn decode(key: &'a [u8], value: &'a [u8]) -> Result<Change<'a>, InvalidRecord> {
         let (revision, is_deletion) = match key.split_last() {
             Some((&TOMBSTONE, revision)) if revision.len() == REVISION_BYTES => (revision, true),
             _ => (key, false),
@@ -62,16 +63,16 @@ impl<'a> Change<'a> {
         let mut reader = fields(value);
         for (field, value) in reader.by_ref() {
             match field {
-                1 => change.key = value.bytes(),
-                2 => change.create_revision = value.number(),
-                3 => change.mod_revision = value.number(),
-                4 => change.version = value.number(),
-                5 => change.value = value.bytes(),
-                6 => change.lease = value.number(),
+                KeyValue::KEY => change.key = value.bytes(),
+                KeyValue::CREATE_REVISION => change.create_revision = value.number(),
+                KeyValue::MOD_REVISION => change.mod_revision = value.number(),
+                KeyValue::VERSION => change.version = value.number(),
+                KeyValue::VALUE => change.value = value.bytes(),
+                KeyValue::LEASE => change.lease = value.number(),
                 _ => {}
             }
         }
-        ensure_valid(&reader, "KeyValue").map(|()| change)
+        if reader.is_valid() { Ok(change) } else { Err(InvalidRecord::Malformed("KeyValue")) }
     }
 
     pub fn put_key(&self, out: &mut Vec<u8>) {
@@ -83,12 +84,12 @@ impl<'a> Change<'a> {
 
     /// Appends the change, encoded as `mvccpb.KeyValue`.
     pub fn put_value(&self, out: &mut Vec<u8>) {
-        put_bytes(out, 1, self.key);
-        put_number(out, 2, self.create_revision);
-        put_number(out, 3, self.mod_revision);
-        put_number(out, 4, self.version);
-        put_bytes(out, 5, self.value);
-        put_number(out, 6, self.lease);
+        put_bytes(out, KeyValue::KEY, self.key);
+        put_number(out, KeyValue::CREATE_REVISION, self.create_revision);
+        put_number(out, KeyValue::MOD_REVISION, self.mod_revision);
+        put_number(out, KeyValue::VERSION, self.version);
+        put_bytes(out, KeyValue::VALUE, self.value);
+        put_number(out, KeyValue::LEASE, self.lease);
     }
 
     /// The number of bytes that `put_value` appends.
@@ -120,7 +121,7 @@ mod tests {
             let (mut key, mut value) = (Vec::new(), Vec::new());
             change.put_key(&mut key);
             change.put_value(&mut value);
-            assert_eq!(Change::decode(&key, &value), Ok(change));
+            assert_eq!(Change::decode(&key, &value).unwrap(), change);
             assert_eq!(value.len(), change.value_len());
         }
     }
@@ -129,13 +130,13 @@ mod tests {
     fn a_malformed_change_is_an_error() {
         let valid_key = Revision { main: 1, sub: 0 }.encode();
         assert!(Change::decode(&valid_key, b"").is_ok());
-        assert_eq!(Change::decode(&valid_key, b"\x0a\x05k"), Err("its value is not a valid KeyValue".to_owned()));
+        assert!(matches!(Change::decode(&valid_key, b"\x0a\x05k"), Err(InvalidRecord::Malformed("KeyValue"))));
         let negative = Revision { main: 1 << 63, sub: 0 }.encode();
         let bad_marker = [&valid_key[..], b"x"].concat();
         let double_marker = [&valid_key[..], b"tt"].concat();
         let bad_separator = [&valid_key[..8], b"-", &valid_key[9..]].concat();
         for key in [&valid_key[..16], &negative, &bad_marker, &double_marker, &bad_separator, b"", b"t"] {
-            assert_eq!(Change::decode(key, b""), Err("it is not a revision".to_owned()), "{key:?}");
+            assert!(matches!(Change::decode(key, b""), Err(InvalidRecord::Malformed("revision"))), "{key:?}");
         }
     }
 }

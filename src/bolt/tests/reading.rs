@@ -1,3 +1,6 @@
+use quorate_wire::etcd::{AlarmMember, AlarmType, Lease, Permission, PermissionType, Role, User, UserAddOptions};
+use quorate_wire::protobuf::Message;
+
 use super::records::*;
 use super::*;
 
@@ -85,27 +88,27 @@ fn a_file_from_a_real_server_is_valid() {
 }
 
 /// Decodes every record of a bucket, and encodes it again.
-fn reencode(name: &str, pairs: &[KeyValue]) -> Result<Vec<KeyValue>, String> {
+fn reencode(name: &str, pairs: &[Pair]) -> Result<Vec<Pair>, InvalidRecord> {
     let (mut auth, mut cluster, mut meta) = (Auth::default(), Cluster::default(), Meta::default());
     let mut out = Vec::new();
     for (key, value) in pairs {
         match name {
             KEY => {
-                let (change, mut pair) = (Change::decode(key, value)?, KeyValue::default());
+                let (change, mut pair) = (Change::decode(key, value)?, Pair::default());
                 change.put_key(&mut pair.0);
                 change.put_value(&mut pair.1);
                 out.push(pair);
             }
-            LEASE => out.push(Lease::decode(key, value)?.encode()),
-            AUTH_USERS => out.push(User::decode(key, value)?.encode()),
-            AUTH_ROLES => out.push(Role::decode(key, value)?.encode()),
-            ALARM => out.push(Alarm::decode(key, value)?.encode()),
+            LEASE => out.push(Lease::from_entry(key, value)?.to_entry()),
+            AUTH_USERS => out.push(User::from_entry(key, value)?.to_entry()),
+            AUTH_ROLES => out.push(Role::from_entry(key, value)?.to_entry()),
+            ALARM => out.push((AlarmMember::decode(&key[..])?.encode_to_vec(), Vec::new())),
             MEMBERS => out.push(Member::decode(key, value)?.encode()),
             MEMBERS_REMOVED => out.push(encode_removed(decode_removed(key, value)?)),
             AUTH => auth.read_entry(key, value)?,
             CLUSTER => cluster.read_entry(key, value)?,
             META => meta.read_entry(key, value)?,
-            _ => panic!("{name} is no bucket of etcd's"),
+            _ => panic!("{name} is not one of etcd's buckets"),
         }
     }
     match name {
@@ -131,7 +134,7 @@ fn records_are_written_as_etcd_writes_them() {
     assert_eq!(
         non_empty_buckets.iter().collect::<Vec<_>>(),
         ALL_BUCKETS.iter().collect::<Vec<_>>(),
-        "none was empty in all files"
+        "each bucket has entries in some file"
     );
 }
 
@@ -140,31 +143,35 @@ fn users_and_leases_are_read_correctly() {
     let file = load_fixture(COMPACTED_TWICE_DB);
     let mut database = Database::open(&file[..]).unwrap();
     let mut users = database.bucket(AUTH_USERS).unwrap().unwrap();
-    let ann = users.next_record(User::decode).unwrap().unwrap();
-    let expected = User { name: b"ann", password: b"", roles: vec![b"reader"], no_password: Some(true) };
-    assert_eq!(ann, expected);
-    let bob = users.next_record(User::decode).unwrap().unwrap();
-    assert_eq!((bob.name, &bob.roles[..]), (&b"bob"[..], &[&b"reader"[..], b"root"][..]));
+    let ann = users.next_record(User::from_entry).unwrap().unwrap();
+    let options = Some(UserAddOptions { no_password: true });
+    assert_eq!(ann, User { name: "ann".into(), password: Vec::new(), roles: vec!["reader".into()], options });
+    let bob = users.next_record(User::from_entry).unwrap().unwrap();
+    assert_eq!((bob.name, bob.roles), (b"bob".to_vec(), vec![b"reader".to_vec(), b"root".to_vec()]));
     assert!(bob.password.starts_with(b"$2a$10$"));
 
     let mut roles = database.bucket(AUTH_ROLES).unwrap().unwrap();
-    let reader = roles.next_record(Role::decode).unwrap().unwrap();
+    let reader = roles.next_record(Role::from_entry).unwrap().unwrap();
     let permissions = [
-        Permission { kind: 0, key: b"/registry/a", range_end: b"/registry/b" },
-        Permission { kind: 2, key: b"x", range_end: b"y" },
+        Permission {
+            perm_type: PermissionType::Read.into(),
+            key: "/registry/a".into(),
+            range_end: "/registry/b".into(),
+        },
+        Permission { perm_type: PermissionType::ReadWrite.into(), key: "x".into(), range_end: "y".into() },
     ];
-    assert_eq!((reader.name, &reader.permissions[..]), (&b"reader"[..], &permissions[..]));
+    assert_eq!((&reader.name[..], &reader.permissions[..]), (&b"reader"[..], &permissions[..]));
 
     let mut ttls = Vec::new();
     let mut leases = database.bucket(LEASE).unwrap().unwrap();
-    while let Some(lease) = leases.next_record(Lease::decode).unwrap() {
+    while let Some(lease) = leases.next_record(Lease::from_entry).unwrap() {
         ttls.push(lease.ttl);
     }
     assert_eq!(ttls, [100_000, 200_000, 300_000, 100_000, 200_000, 300_000]);
 
     let mut alarms = database.bucket(ALARM).unwrap().unwrap();
-    let alarm = Alarm { member: 10276657743932975437, kind: 1 };
-    assert_eq!(alarms.next_record(Alarm::decode).unwrap(), Some(alarm));
+    let alarm = AlarmMember { member_id: 10276657743932975437, alarm: AlarmType::NoSpace.into() };
+    assert_eq!(alarms.next_record(|key, _| Ok(AlarmMember::decode(key)?)).unwrap(), Some(alarm));
     let mut members = database.bucket(MEMBERS).unwrap().unwrap();
     let member = members.next_record(Member::decode).unwrap().unwrap();
     assert_eq!((&member.name[..], &member.client_urls[..]), ("default", &["http://127.0.0.1:32379".into()][..]));
@@ -175,7 +182,7 @@ fn users_and_leases_are_read_correctly() {
 fn nested_buckets_are_read() {
     let file = load_fixture(NESTED_DB);
     let mut database = Database::open(&file[..]).unwrap();
-    assert!(!database.verify_checksum().unwrap(), "it has none");
+    assert!(!database.verify_checksum().unwrap(), "the file has no checksum");
     // The sum adds up the keys of each bucket. The first bucket has 431: 500 keys, minus 70, plus one with a long value.
     assert_eq!(database.validate().unwrap(), 431 + 1 + 60 + 1);
     assert!(database.bucket("empty").unwrap().unwrap().next().unwrap().is_none());

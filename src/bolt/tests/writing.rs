@@ -1,10 +1,11 @@
 use quorate_base::Rng;
+use quorate_wire::etcd::{Lease, Permission, PermissionType, Role, User};
 
 use super::records::*;
 use super::tree::PAGE_BYTES;
 use super::*;
 
-fn bucket(name: &str, pairs: impl Iterator<Item = KeyValue>) -> (String, Vec<KeyValue>) {
+fn bucket(name: &str, pairs: impl Iterator<Item = Pair>) -> (String, Vec<Pair>) {
     (name.to_owned(), pairs.collect())
 }
 
@@ -97,7 +98,7 @@ fn writing_fails_if_the_data_differs_from_the_plan() {
 fn sample_state(key_count: u64) -> Buckets {
     let mut changes = Vec::new();
     let mut put = |revision: Revision, change: Change<'_>| {
-        let (mut pair, change) = (KeyValue::default(), Change { revision, ..change });
+        let (mut pair, change) = (Pair::default(), Change { revision, ..change });
         change.put_key(&mut pair.0);
         change.put_value(&mut pair.1);
         assert_eq!(pair.1.len(), change.value_len());
@@ -126,10 +127,11 @@ fn sample_state(key_count: u64) -> Buckets {
     put(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..large_put });
 
     let meta = Meta { consistent_index: 9, term: 2, storage_version: "3.6.0".to_owned(), ..Meta::default() };
-    let lease = |id| Lease { id, ttl: 86_400, remaining_ttl: 0 }.encode();
-    let (root, permission) = (b"root", Permission { kind: 2, key: b"/state/", range_end: b"/state0" });
-    let user = User { name: root, password: b"$2a$10$", roles: vec![root], no_password: Some(false) };
-    let role = |name, permissions| Role { name, permissions }.encode();
+    let lease = |id| Lease { id, ttl: 86_400, remaining_ttl: 0 }.to_entry();
+    let permission =
+        Permission { perm_type: PermissionType::ReadWrite.into(), key: "/state/".into(), range_end: "/state0".into() };
+    let user = User { name: "root".into(), password: "$2a$10$".into(), roles: vec!["root".into()], options: None };
+    let role = |name: &str, permissions| Role { name: name.into(), permissions }.to_entry();
     let peer_urls = vec!["http://127.0.0.1:2380".to_owned()];
     let member = Member { id: 0x8e9e05c52164694d, peer_urls, name: "a".to_owned(), ..Member::default() };
     let buckets = [
@@ -137,8 +139,8 @@ fn sample_state(key_count: u64) -> Buckets {
         (META, meta.encode()),
         (LEASE, vec![lease(77), lease(1 << 62)]),
         (AUTH, Auth { enabled: false, revision: 4 }.encode()),
-        (AUTH_USERS, vec![user.encode()]),
-        (AUTH_ROLES, vec![role(b"reader", vec![permission]), role(root, vec![])]),
+        (AUTH_USERS, vec![user.to_entry()]),
+        (AUTH_ROLES, vec![role("reader", vec![permission]), role("root", vec![])]),
         (ALARM, vec![]),
         (CLUSTER, Cluster { version: "3.6.0".to_owned(), downgrade: None }.encode()),
         (MEMBERS, vec![member.encode()]),

@@ -1,11 +1,19 @@
-//! Recognizes Kubernetes objects as the API server stores them in etcd: `k8s\0`, followed by a `runtime.Unknown` message. Its
-//! field 1 is the type and its field 2 is the object. Every kind of object has its metadata in field 1.
+//! Recognizes Kubernetes objects as the API server stores them in etcd: `k8s\0`, followed by a `runtime.Unknown` message.
 
 use quorate_wire::protobuf::bytes_field;
 use serde_json::{Value, json};
 
 const MAGIC: &[u8] = b"k8s\0";
 const NAME_MAX: usize = 1024;
+
+/// The field numbers in Kubernetes' messages. Every kind of object has its `ObjectMeta` in the same field.
+const UNKNOWN_TYPE_META: u64 = 1;
+const UNKNOWN_RAW: u64 = 2;
+const TYPE_API_VERSION: u64 = 1;
+const TYPE_KIND: u64 = 2;
+const OBJECT_METADATA: u64 = 1;
+const METADATA_NAME: u64 = 1;
+const METADATA_NAMESPACE: u64 = 3;
 
 /// The type and name of the object in `value`. Returns `None` for other values, including objects stored as JSON.
 pub fn describe_object(value: &[u8]) -> Option<Value> {
@@ -14,36 +22,26 @@ pub fn describe_object(value: &[u8]) -> Option<Value> {
         let bytes = Some(bytes_field(message, field)).filter(|bytes| bytes.len() <= NAME_MAX)?;
         String::from_utf8(bytes.to_vec()).ok()
     };
-    let (meta, metadata) = (bytes_field(unknown, 1), bytes_field(bytes_field(unknown, 2), 1));
-    let kind = text(meta, 2).filter(|kind| !kind.is_empty())?;
+    let (meta, metadata) =
+        (bytes_field(unknown, UNKNOWN_TYPE_META), bytes_field(bytes_field(unknown, UNKNOWN_RAW), OBJECT_METADATA));
+    let kind = text(meta, TYPE_KIND).filter(|kind| !kind.is_empty())?;
     Some(json!({
-        "version": text(meta, 1)?,
+        "version": text(meta, TYPE_API_VERSION)?,
         "kind": kind,
-        "name": text(metadata, 1)?,
-        "namespace": text(metadata, 3)?,
+        "name": text(metadata, METADATA_NAME)?,
+        "namespace": text(metadata, METADATA_NAMESPACE)?,
     }))
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::protobuf::{put_bytes, put_message};
-
     use super::*;
 
     #[test]
     fn extracts_object_kind_and_name() {
-        let mut value = MAGIC.to_vec();
-        put_message(&mut value, 1, |meta| {
-            put_bytes(meta, 1, b"v1");
-            put_bytes(meta, 2, b"Pod");
-        });
-        put_message(&mut value, 2, |raw| {
-            put_message(raw, 1, |metadata| {
-                put_bytes(metadata, 1, b"web-0");
-                put_bytes(metadata, 3, b"shop");
-            });
-            put_message(raw, 2, |spec| put_bytes(spec, 1, b"more"));
-        });
+        let type_meta = b"\x0a\x09\x0a\x02v1\x12\x03Pod";
+        let object = b"\x12\x17\x0a\x0d\x0a\x05web-0\x1a\x04shop\x12\x06\x0a\x04more";
+        let value = [MAGIC, type_meta, object].concat();
         let pod = json!({ "version": "v1", "kind": "Pod", "name": "web-0", "namespace": "shop" });
         assert_eq!(describe_object(&value), Some(pod));
         assert_eq!((describe_object(b"{}"), describe_object(MAGIC), describe_object(b"")), (None, None, None));

@@ -180,7 +180,8 @@ impl Reply {
         let Reply { body, cursor, .. } = self;
         if !cursor.has_started {
             if let Some(text) = request.param("filter").filter(|text| !text.is_empty() && !fields.is_empty()) {
-                cursor.filter = Some(Filter::new(&text, fields).map_err(|error| ApiError::new(500, error))?);
+                cursor.filter =
+                    Some(Filter::new(&text, fields).map_err(|error| ApiError::new(500, error.to_string()))?);
             }
             cursor.has_started = true;
             cursor.next_key.clone_from((&source.prefix).max(&source.start_key));

@@ -5,8 +5,9 @@
 use quorate_base::host_of;
 use quorate_door::{Consistency, Consumed, Cx, StopReason};
 use quorate_realms::kv::ops;
-use quorate_wire::json;
+use quorate_wire::schema::Schema;
 use quorate_wire::websocket::ReadResult;
+use quorate_wire::{DecodeError, json};
 use serde_json::json;
 
 use crate::codec::grpc::{self, code, rpc_error};
@@ -230,7 +231,7 @@ impl Session {
         match json_to_grpc(request, &body, method.is_bidi_stream()) {
             // On a WebSocket, a streaming method stays open for more messages.
             Ok(content) => self.on_data(door, cx, stream, &content, end || !method.is_bidi_stream()),
-            Err(error) => self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, error)),
+            Err(error) => self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, error.0)),
         }
     }
 
@@ -250,12 +251,12 @@ impl Session {
 
 /// Converts the JSON objects of a body into framed gRPC messages. A unary call uses only the first object, and treats an empty
 /// body as an empty message.
-fn json_to_grpc(request: &json::Message, body: &[u8], is_stream: bool) -> Result<Vec<u8>, String> {
+fn json_to_grpc(request: &Schema, body: &[u8], is_stream: bool) -> Result<Vec<u8>, DecodeError> {
     let mut content = Vec::new();
     for value in json::parse_values(body).take(if is_stream { usize::MAX } else { 1 }) {
-        let value = value.map_err(|error| format!("the body is not JSON: {error}"))?;
+        let value = value.map_err(|error| DecodeError(format!("the body is not JSON: {error}")))?;
         let mut message = Vec::new();
-        json::to_protobuf(request, &value, &mut message).map_err(|error| error.0)?;
+        json::to_protobuf(request, &value, &mut message)?;
         grpc::put_frame(&mut content, |out| out.extend_from_slice(&message));
     }
     if content.is_empty() && !is_stream {

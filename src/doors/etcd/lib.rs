@@ -49,6 +49,7 @@ pub use config::{
 pub use jwt::{Jwt, JwtOptions as TokenOptions};
 pub use passwords::{MetricsCallback, PasswordWorker};
 pub use server::{Args, HistoryRetention, Server};
+pub use services::auth::to_realm_permission;
 pub use services::maintenance::hash_slice;
 pub use state::edge::Etcd;
 pub use state::session::Session;

@@ -4,13 +4,13 @@ use quorate_base::Nanos;
 use quorate_door::{Consistency, Cx, PENDING_LISTS_MAX};
 use quorate_realms::kv::ops::AuthOp;
 use quorate_realms::reply::{Reply, Status};
+use quorate_wire::etcd::RangeRequest;
 use quorate_wire::protobuf::bytes_field;
 
 use crate::codec::grpc::{
     self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
 };
 use crate::codec::methods::{Method, RequestHeaders};
-use crate::codec::range;
 use crate::config::LEVEL;
 use crate::jwt::{self, Claims};
 use crate::realm::{PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
@@ -182,7 +182,7 @@ impl Session {
         // Limit concurrent range scans, because each one pins a read view.
         let at_list_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
         let is_congested =
-            conn.is_congested(cx) || at_list_limit && !bytes_field(message, range::RANGE_END_FIELD).is_empty();
+            conn.is_congested(cx) || at_list_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
         let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
         let is_admitted = if is_write { cx.can_admit_write() } else { cx.can_admit() };
         if !method.is_bidi_stream() && (is_congested || !is_admitted) {

@@ -2,6 +2,7 @@
 
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
+use quorate_wire::protobuf::{Message, put_fields};
 use quorate_wire::{hpack, json};
 use serde_json::json;
 
@@ -59,6 +60,11 @@ impl Session {
     pub(crate) fn respond(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         self.send_message(cx, stream, write);
         self.finish_call(cx, stream);
+    }
+
+    /// Like `respond`, with a prost message.
+    pub(crate) fn respond_with(&mut self, cx: &mut Cx<'_>, stream: u32, response: &impl Message) {
+        self.respond(cx, stream, |out| put_fields(out, response));
     }
 
     pub(crate) fn finish_call(&mut self, cx: &mut Cx<'_>, stream: u32) {

@@ -7,7 +7,8 @@ use quorate_doors::zk::wire::write_frame;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
 use quorate_wire::client::GrpcClient;
-use quorate_wire::protobuf::put_field;
+use quorate_wire::etcd::{PutRequest, RequestOp, TxnRequest, rpc};
+use quorate_wire::protobuf::Message;
 
 use crate::fixture::consul_put;
 use crate::{Event, Node, Protocol};
@@ -41,7 +42,7 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
                 let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{encoded}"}}}}"#);
                 bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
             }
-            _ => _ = grpc.call(&mut bytes, "/etcdserverpb.KV/Txn", &etcd_puts(keys, &value)),
+            _ => _ = grpc.call(&mut bytes, rpc::TXN.path, &etcd_puts(keys, &value)),
         }
         node.play_all([Event::Bytes { slot, bytes }]);
     }
@@ -62,13 +63,7 @@ pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {
 }
 
 fn etcd_puts(keys: &[String], value: &[u8]) -> Vec<u8> {
-    let mut txn = Vec::new();
-    for key in keys {
-        let (mut put, mut operation) = (Vec::new(), Vec::new());
-        put_field(&mut put, 1, key.as_bytes());
-        put_field(&mut put, 2, value);
-        put_field(&mut operation, 2, &put);
-        put_field(&mut txn, 2, &operation);
-    }
-    txn
+    let put = |key: &String| PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() };
+    let success = keys.iter().map(|key| RequestOp { put: Some(put(key)), ..RequestOp::default() }).collect();
+    TxnRequest { success, ..TxnRequest::default() }.encode_to_vec()
 }

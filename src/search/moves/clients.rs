@@ -3,7 +3,12 @@
 use anyhow::{Context, Result, bail};
 use quorate_base::{Nanos, Rng};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{bytes_field, fields, number_in, put_bytes, put_message, put_number};
+use quorate_wire::etcd::{
+    CompactionRequest, DeleteRangeRequest, EventType, LeaseGrantRequest, LeaseGrantResponse, LeaseId,
+    LeaseKeepAliveResponse, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse, header_revision, rpc,
+};
+use quorate_wire::protobuf::{Message, number_in};
 
 use super::oracle::{Change, Oracle};
 use super::{SOURCE, TARGET};
@@ -74,22 +79,19 @@ pub fn create_all(rng: &mut Rng) -> Vec<Client> {
     (0..).zip(roles.as_flattened()).map(client).collect()
 }
 
-fn message(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-    let mut out = Vec::new();
-    write(&mut out);
-    out
+/// A gRPC path and an encoded request.
+type Request = (&'static str, Vec<u8>);
+
+pub fn put(key: &str, value: &[u8], lease: u64) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() }
 }
 
-pub fn put(key: &str, value: &[u8], lease: u64) -> Vec<u8> {
-    message(|out| {
-        put_bytes(out, 1, key.as_bytes());
-        put_bytes(out, 2, value);
-        put_number(out, 3, lease);
-    })
+fn range(key: &str, end: &str, serializable: bool) -> Request {
+    rpc::RANGE.encode(&RangeRequest { key: key.into(), range_end: end.into(), serializable, ..RangeRequest::default() })
 }
 
-fn range(key: &str, end: &str) -> Vec<u8> {
-    put(key, end.as_bytes(), 0)
+fn delete(key: &str, end: &str) -> Request {
+    rpc::DELETE_RANGE.encode(&DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv: false })
 }
 
 impl Client {
@@ -103,7 +105,7 @@ impl Client {
             let received = clusters[side].receive(conn);
             let mut out = Vec::new();
             let mut keep_open = received.is_some();
-            for event in self.grpc.receive(&received.unwrap_or_default(), &mut out).map_err(anyhow::Error::msg)? {
+            for event in self.grpc.receive(&received.unwrap_or_default(), &mut out)? {
                 keep_open &= self.on_grpc_event(now, event, oracle).with_context(|| format!("client {}", self.id))?;
             }
             let is_timed_out = |(pending, sent_at, _): &(PendingCall, Nanos, _)| {
@@ -134,17 +136,21 @@ impl Client {
                 *self.connection.insert((side, conn))
             }
         };
-        let (pending, path, request) = match self.role {
+        let (pending, (path, request)) = match self.role {
             Role::Writer => self.random_kv_call(oracle),
             Role::LeaseHolder => self.random_lease_call(),
             Role::Watcher => {
-                let from = if self.revision == 0 { 0 } else { self.revision + 1 };
-                let create = message(|out| put_message(out, 1, |out| out.extend(put("\0", b"\0", from))));
-                (PendingCall::Watch, "Watch/Watch", create)
+                let start_revision = if self.revision == 0 { 0 } else { self.revision + 1 };
+                let create =
+                    WatchCreateRequest { key: vec![0], range_end: vec![0], start_revision, ..Default::default() };
+                (
+                    PendingCall::Watch,
+                    rpc::WATCH.encode(&WatchRequest { create: Some(create), ..WatchRequest::default() }),
+                )
             }
         };
         let mut out = Vec::new();
-        let stream = self.grpc.start_call(&mut out, &format!("/etcdserverpb.{path}"));
+        let stream = self.grpc.start_call(&mut out, path);
         self.grpc.write_message(&mut out, stream, &request, self.role != Role::Watcher);
         clusters[side].send(conn, &out);
         self.pending = Some((pending, now, Vec::new()));
@@ -157,57 +163,50 @@ impl Client {
         format!("{}.{}", self.id, self.write_count).into_bytes()
     }
 
-    fn random_kv_call(&mut self, oracle: &Oracle) -> (PendingCall, &'static str, Vec<u8>) {
+    fn random_kv_call(&mut self, oracle: &Oracle) -> (PendingCall, Request) {
         let (key, value) = (format!("k/{}", self.rng.below(6)), self.next_value());
         match self.rng.below(200) {
             // Write many keys, so that deleting them all later takes several commands.
             0..=3 => {
                 let first = self.rng.below(8) * 100;
                 let puts = (first..first + 100).map(|key| put(&format!("many/{key}"), &value, 0));
-                let txn = message(|out| puts.for_each(|put| put_message(out, 2, |out| put_bytes(out, 2, &put))));
-                (PendingCall::Write(value), "KV/Txn", txn)
+                let success = puts.map(|put| RequestOp { put: Some(put), ..RequestOp::default() }).collect();
+                (PendingCall::Write(value), rpc::TXN.encode(&TxnRequest { success, ..TxnRequest::default() }))
             }
-            4 => (PendingCall::Other, "KV/DeleteRange", range("many/", "many0")),
+            4 => (PendingCall::Other, delete("many/", "many0")),
             5..=6 => {
-                (PendingCall::Other, "KV/Compact", message(|out| put_number(out, 1, oracle.acked_revision.max(1))))
+                let request = CompactionRequest { revision: oracle.acked_revision.max(1), physical: false };
+                (PendingCall::Other, rpc::COMPACT.encode(&request))
             }
-            7..=30 => (PendingCall::Other, "KV/DeleteRange", range(&key, "")),
-            31..=70 => (PendingCall::Read(oracle.acked_revision), "KV/Range", range("k/", "k0")),
+            7..=30 => (PendingCall::Other, delete(&key, "")),
+            31..=70 => (PendingCall::Read(oracle.acked_revision), range("k/", "k0", false)),
             // A serializable read shows the client's own writes.
-            71..=90 => (
-                PendingCall::Read(self.revision),
-                "KV/Range",
-                [range(&key, ""), message(|out| put_number(out, 7, 1))].concat(),
-            ),
-            _ => (PendingCall::Write(value.clone()), "KV/Put", put(&key, &value, 0)),
+            71..=90 => (PendingCall::Read(self.revision), range(&key, "", true)),
+            _ => (PendingCall::Write(value.clone()), rpc::PUT.encode(&put(&key, &value, 0))),
         }
     }
 
     /// Picks a lease holder's next call. Holders with even ids replace their leases frequently, and the others rarely.
-    fn random_lease_call(&mut self) -> (PendingCall, &'static str, Vec<u8>) {
+    fn random_lease_call(&mut self) -> (PendingCall, Request) {
         let Some((lease, _)) = self.lease else {
-            return (PendingCall::Grant, "Lease/LeaseGrant", message(|out| put_number(out, 1, TTL_S)));
+            return (PendingCall::Grant, rpc::LEASE_GRANT.encode(&LeaseGrantRequest { ttl: TTL_S, id: 0 }));
         };
-        let lease_request = message(|out| put_number(out, 1, lease));
         match self.rng.below(if self.id.is_multiple_of(2) { 6 } else { 40 }) {
             0 => {
                 self.lease = None;
                 // Revoke most leases. The rest are abandoned and must expire.
                 if self.rng.chance(0.9) {
-                    (PendingCall::Other, "Lease/LeaseRevoke", lease_request)
+                    (PendingCall::Other, rpc::LEASE_REVOKE.encode(&LeaseId { id: lease }))
                 } else {
                     self.random_lease_call()
                 }
             }
             1 | 2 | 6..=15 => {
                 let value = self.next_value();
-                (
-                    PendingCall::Write(value.clone()),
-                    "KV/Put",
-                    put(&format!("leased/{lease}/{}", self.write_count % 2), &value, lease),
-                )
+                let request = put(&format!("leased/{lease}/{}", self.write_count % 2), &value, lease);
+                (PendingCall::Write(value), rpc::PUT.encode(&request))
             }
-            _ => (PendingCall::Renew, "Lease/LeaseKeepAlive", lease_request),
+            _ => (PendingCall::Renew, rpc::LEASE_KEEP_ALIVE.encode(&LeaseId { id: lease })),
         }
     }
 
@@ -222,14 +221,16 @@ impl Client {
             (GrpcEvent::Ended(_, code, text), pending) => {
                 let Some((pending, sent_at, response)) = pending.take() else { return Ok(false) };
                 let is_expired = text.contains("lease not found")
-                    || code == 0 && matches!(pending, PendingCall::Renew) && number_in(&response, 3) == 0;
+                    || code == 0
+                        && matches!(pending, PendingCall::Renew)
+                        && number_in(&response, LeaseKeepAliveResponse::TTL) == 0;
                 if let Some((lease, expires_at)) = self.lease.take_if(|_| is_expired)
                     && now < expires_at
                 {
                     bail!("lease {lease:x} has ended {} ms early", expires_at.since(now).as_millis());
                 }
                 let (revision, expires_at) =
-                    (number_in(bytes_field(&response, 1), 3), sent_at.plus(Nanos::from_millis(TTL_S * 1000)));
+                    (header_revision(&response), sent_at.plus(Nanos::from_millis(TTL_S * 1000)));
                 match pending {
                     PendingCall::Write(value) if code == 0 => {
                         self.revision = revision;
@@ -243,7 +244,7 @@ impl Client {
                         bail!("a read shows revision {revision}, but {min_revision} was acknowledged before it");
                     }
                     PendingCall::Read(_) => oracle.count("reads answered"),
-                    PendingCall::Grant => self.lease = Some((number_in(&response, 2), expires_at)),
+                    PendingCall::Grant => self.lease = Some((number_in(&response, LeaseGrantResponse::ID), expires_at)),
                     PendingCall::Renew => {
                         oracle.count("renewals acknowledged");
                         self.lease.iter_mut().for_each(|lease| lease.1 = expires_at);
@@ -259,19 +260,17 @@ impl Client {
     }
 
     fn on_events(&mut self, response: &[u8], oracle: &mut Oracle) -> Result<bool> {
-        if number_in(response, 4) != 0 {
+        let response = WatchResponse::decode(response)?;
+        if response.canceled {
             // After a compaction, the watcher restarts from the current revision.
-            self.revision = if number_in(response, 5) != 0 { 0 } else { self.revision };
+            self.revision = if response.compact_revision != 0 { 0 } else { self.revision };
             return Ok(false);
         }
-        let events = fields(response).filter(|(field, _)| *field == 11).map(|(_, event)| event.bytes());
-        let events: Vec<(u64, Change)> = events
-            .map(|event| {
-                let record = bytes_field(event, 2);
-                let value = (number_in(event, 1) == 0).then(|| bytes_field(record, 5).to_vec());
-                (number_in(record, 3), (bytes_field(record, 1).to_vec(), value))
-            })
-            .collect();
+        let mut events: Vec<(u64, Change)> = Vec::new();
+        for event in response.events {
+            let kv = event.kv.unwrap_or_default();
+            events.push((kv.mod_revision, (kv.key, (event.kind == EventType::Put as i32).then_some(kv.value))));
+        }
         for group in events.chunk_by(|a, b| a.0 == b.0) {
             let revision = group[0].0;
             if self.revision != 0 && revision != self.revision + 1 {

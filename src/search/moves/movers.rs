@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_mover::{Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool};
+use quorate_wire::etcd::WatchResponse;
 use quorate_wire::http2::{frame, parse_frame};
 use quorate_wire::protobuf::fields;
 use serde_json::Value;
@@ -175,7 +176,8 @@ impl Link {
                 .split_first_chunk::<5>()
                 .filter(|([_, length @ ..], rest)| u32::from_be_bytes(*length) as usize == rest.len());
             let has_events = parsed.kind == frame::DATA
-                && complete_message.is_some_and(|(_, message)| fields(message).any(|(field, _)| field == 11));
+                && complete_message
+                    .is_some_and(|(_, message)| fields(message).any(|(field, _)| field == WatchResponse::EVENTS));
             let frame = self.partial.drain(..frame::HEADER_BYTES + parsed.body.len());
             if !(has_events && std::mem::take(drops_event)) {
                 forwarded.extend(frame);

@@ -8,6 +8,7 @@ use quorate_base::Nanos;
 use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::Phase;
 use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::etcd::rpc;
 
 use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World, clients};
 use crate::cluster::{Cluster, INITIAL_NODES, Port};
@@ -108,14 +109,12 @@ impl World<'_> {
         (0..200).try_for_each(|_| self.step_without_clients())?;
         let (conn, mut grpc) = (self.clusters[SOURCE].connect(1, Port::Etcd), GrpcClient::default());
         let mut out = grpc.connect();
-        let stream = grpc.start_call(&mut out, "/etcdserverpb.KV/Put");
-        grpc.write_message(&mut out, stream, &clients::put(key, b"value", 0), true);
+        let (path, request) = rpc::PUT.encode(&clients::put(key, b"value", 0));
+        grpc.call(&mut out, path, &request);
         self.clusters[SOURCE].send(conn, &out);
         for _ in 0..TIMEOUT.as_millis() {
             self.step_without_clients()?;
-            let events = grpc
-                .receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)
-                .map_err(anyhow::Error::msg)?;
+            let events = grpc.receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)?;
             if events.iter().any(|events| matches!(events, GrpcEvent::Ended(_, 0, _))) {
                 self.clusters[SOURCE].close(conn);
                 return Ok(());

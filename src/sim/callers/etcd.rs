@@ -7,14 +7,20 @@ mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use codec::op_field;
+use codec::decode;
 use quorate_base::checksum::hash128;
 use quorate_base::{Nanos, Rng};
 use quorate_doors::etcd::encode_command;
+use quorate_mover::translate::{encode_request, range_request};
 use quorate_realms::kv::model::generator::OpGenerator;
 use quorate_realms::kv::ops::{Grant, Op, Range, Sort, Step, flag};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{bytes_field, fields, number_in, put_bytes, put_message, put_number};
+use quorate_wire::etcd::{
+    EmptyRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, LockRequest, LockResponse, RangeRequest,
+    RangeResponse, RangeStreamResponse, RequestOp, UnlockRequest, WatchCancelRequest, WatchRequest, WatchResponse,
+    header_revision, rpc,
+};
+use quorate_wire::protobuf::{Message, bytes_field};
 use watch::Watch;
 
 use super::native::SharedState;
@@ -40,7 +46,7 @@ enum PendingCall {
     /// request.
     Write {
         payload_hash: Option<u128>,
-        kind: u8,
+        kind: u64,
         min_revision: u64,
     },
     Lease {
@@ -128,12 +134,12 @@ impl EtcdClient {
         };
         match choice {
             0..25 => {
-                let step = Step::Put(generator.put());
-                self.write(now, shared, out, &step, &[]);
+                let op = Op::Put(generator.put());
+                self.write(now, shared, out, RequestOp::PUT, &op);
             }
             25..32 => {
-                let step = Step::Delete(generator.delete());
-                self.write(now, shared, out, &step, &[]);
+                let op = Op::Delete(generator.delete());
+                self.write(now, shared, out, RequestOp::DELETE_RANGE, &op);
             }
             32..50 => {
                 let mut txn = generator.txn();
@@ -144,22 +150,15 @@ impl EtcdClient {
                         (range.limit, range.flags) = (0, range.flags & flag::COUNT_ONLY);
                     }
                 });
-                let mut message = Vec::new();
-                codec::encode_txn(&mut message, &txn, 0);
-                self.write(now, shared, out, &Step::Node(0), &message);
+                self.write(now, shared, out, RequestOp::TXN, &Op::Txn(txn));
             }
             50..54 => {
                 let grant = Grant { lease: unique_id, ttl_s: generator.rng.between(1, 4) };
-                let mut message = Vec::new();
-                put_number(&mut message, 1, grant.ttl_s);
-                put_number(&mut message, 2, grant.lease);
-                self.send_lease_op(now, shared, out, "/etcdserverpb.Lease/LeaseGrant", &message, Op::Grant(grant));
+                self.send_lease_op(now, shared, out, Op::Grant(grant));
             }
             54..56 if !self.leases.is_empty() => {
                 let lease = *self.conn.rng.pick(&self.leases);
-                let mut message = Vec::new();
-                put_number(&mut message, 1, lease);
-                self.send_lease_op(now, shared, out, "/etcdserverpb.Lease/LeaseRevoke", &message, Op::Revoke { lease });
+                self.send_lease_op(now, shared, out, Op::Revoke { lease });
             }
             56..66 if !self.leases.is_empty() => {
                 let lease = *self.conn.rng.pick(&self.leases);
@@ -184,13 +183,13 @@ impl EtcdClient {
                     return;
                 };
                 watch.is_cancelling = true;
-                let mut message = Vec::new();
-                put_message(&mut message, 2, |out| put_number(out, 1, id as u64));
-                self.grpc.write_message(out, self.watch_stream, &message, false);
+                let request =
+                    WatchRequest { cancel: Some(WatchCancelRequest { watch_id: id }), ..WatchRequest::default() };
+                self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
             }
             74..80 if self.watch_stream != 0 => {
-                // An empty `WatchProgressRequest`: field 3, wire type 2, length 0.
-                self.grpc.write_message(out, self.watch_stream, &[3 << 3 | 2, 0], false);
+                let request = WatchRequest { progress: Some(EmptyRequest {}), ..WatchRequest::default() };
+                self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
             }
             80..82 => {
                 let (path, message) = members::random_request(generator.rng);
@@ -199,18 +198,16 @@ impl EtcdClient {
                 self.pending.insert(stream, PendingCall::Members);
             }
             82..86 if !self.lock_key.is_empty() => {
-                let mut message = Vec::new();
-                put_bytes(&mut message, 1, &std::mem::take(&mut self.lock_key));
+                let message = UnlockRequest { key: std::mem::take(&mut self.lock_key) }.encode_to_vec();
                 self.start_timer(now);
-                let stream = self.grpc.call(out, "/v3lockpb.Lock/Unlock", &message);
+                let stream = self.grpc.call(out, rpc::UNLOCK.path, &message);
                 self.pending.insert(stream, PendingCall::Unlock);
             }
             82..86 if !self.leases.is_empty() => {
-                let mut message = Vec::new();
-                put_bytes(&mut message, 1, LOCK_NAME);
-                put_number(&mut message, 2, *self.conn.rng.pick(&self.leases));
+                let message =
+                    LockRequest { name: LOCK_NAME.into(), lease: *self.conn.rng.pick(&self.leases) }.encode_to_vec();
                 self.start_timer(now);
-                let stream = self.grpc.call(out, "/v3lockpb.Lock/Lock", &message);
+                let stream = self.grpc.call(out, rpc::LOCK.path, &message);
                 self.pending.insert(stream, PendingCall::Lock);
             }
             _ => {
@@ -225,20 +222,9 @@ impl EtcdClient {
         }
     }
 
-    fn write(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, step: &Step, txn: &[u8]) {
-        let mut message = txn.to_vec();
-        let (kind, path) = match step {
-            Step::Put(put) => {
-                codec::encode_put(&mut message, put);
-                (op_field::PUT, "/etcdserverpb.KV/Put")
-            }
-            Step::Delete(delete) => {
-                codec::encode_delete(&mut message, delete);
-                (op_field::DELETE, "/etcdserverpb.KV/DeleteRange")
-            }
-            _ => (op_field::TXN, "/etcdserverpb.KV/Txn"),
-        };
-        let payload_hash = encode_command(kind.into(), &message).ok().map(|payload_hash| hash128(&payload_hash));
+    fn write(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, kind: u64, op: &Op) {
+        let (path, message) = encode_request(op);
+        let payload_hash = encode_command(kind, &message).ok().map(|payload| hash128(&payload));
         if !self.grpc.has_window(message.len())
             || payload_hash.is_some_and(|payload_hash| !shared.try_register_write(payload_hash))
         {
@@ -249,32 +235,24 @@ impl EtcdClient {
         self.pending.insert(stream, PendingCall::Write { payload_hash, kind, min_revision: shared.acked_revision });
     }
 
-    fn send_lease_op(
-        &mut self,
-        now: Nanos,
-        shared: &mut SharedState,
-        out: &mut Vec<u8>,
-        path: &str,
-        message: &[u8],
-        op: Op,
-    ) {
+    fn send_lease_op(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, op: Op) {
         let granted = if let Op::Grant(grant) = &op { Some(grant.lease) } else { None };
+        let (path, message) = encode_request(&op);
         let payload_hash = hash128(&op.encode());
         if !shared.try_register_write(payload_hash) {
             return;
         }
         self.start_timer(now);
-        let stream = self.grpc.call(out, path, message);
+        let stream = self.grpc.call(out, path, &message);
         self.pending.insert(stream, PendingCall::Lease { payload_hash, granted });
     }
 
     fn renew(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, lease: u64) {
         self.start_timer(now);
         if self.keep_alive_stream == 0 {
-            self.keep_alive_stream = self.grpc.start_call(out, "/etcdserverpb.Lease/LeaseKeepAlive");
+            self.keep_alive_stream = self.grpc.start_call(out, rpc::LEASE_KEEP_ALIVE.path);
         }
-        let mut message = Vec::new();
-        put_number(&mut message, 1, lease);
+        let message = LeaseId { id: lease }.encode_to_vec();
         self.grpc.write_message(out, self.keep_alive_stream, &message, false);
         self.pending_renewals.push_back((lease, shared.oracle.renewals(lease)));
     }
@@ -288,11 +266,9 @@ impl EtcdClient {
     fn read(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, range: Range) {
         let (is_local, is_streamed) = (self.conn.rng.chance(0.3), self.conn.rng.chance(0.2));
         let is_streamed = is_streamed && range.flags & flag::DESCEND == 0;
-        let mut message = Vec::new();
-        codec::encode_range(&mut message, &range);
-        put_number(&mut message, 7, is_local.into());
+        let message = RangeRequest { serializable: is_local, ..range_request(&range) }.encode_to_vec();
         self.start_timer(now);
-        let path = if is_streamed { "/etcdserverpb.KV/RangeStream" } else { "/etcdserverpb.KV/Range" };
+        let path = if is_streamed { rpc::RANGE_STREAM.path } else { rpc::RANGE.path };
         let stream = self.grpc.call(out, path, &message);
         let min_revision = if is_local { self.seen_revision } else { shared.acked_revision };
         self.pending.insert(stream, PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed });
@@ -301,15 +277,15 @@ impl EtcdClient {
     fn watch(&mut self, now: Nanos, watch: Watch, out: &mut Vec<u8>) {
         self.start_timer(now);
         if self.watch_stream == 0 {
-            self.watch_stream = self.grpc.start_call(out, "/etcdserverpb.Watch/Watch");
+            self.watch_stream = self.grpc.start_call(out, rpc::WATCH.path);
         }
-        self.grpc.write_message(out, self.watch_stream, &watch.request(), false);
+        self.grpc.write_message(out, self.watch_stream, &watch.request().encode_to_vec(), false);
         self.pending_watches.push_back(watch);
     }
 
     fn on_message(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Verdict {
         let revision = if stream == self.watch_stream {
-            self.on_watch_response(&message, shared)?
+            self.on_watch_response(decode(&message)?, shared)?
         } else if stream == self.keep_alive_stream {
             self.on_renewed(&message, shared)?
         } else {
@@ -328,16 +304,16 @@ impl EtcdClient {
     }
 
     fn on_response(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Verdict {
-        let revision = codec::revision(&message);
+        let revision = header_revision(&message);
         match self.pending.get_mut(&stream) {
             Some(PendingCall::Read { response, is_streamed: true, .. }) => {
-                response.extend_from_slice(bytes_field(&message, 1))
+                response.extend_from_slice(bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE))
             }
             Some(PendingCall::Read { response, .. }) => *response = message,
             Some(PendingCall::Write { payload_hash, kind, min_revision }) => {
                 let payload_hash =
                     payload_hash.ok_or_else(|| format!("12: a request of kind {kind} is not refused"))?;
-                let response = codec::decode_result(*kind, &message);
+                let response = codec::write_result(*kind, &message)?;
                 shared.oracle.check_etcd_write(payload_hash, revision, &response)?;
                 if revision < *min_revision {
                     return Err(format!(
@@ -352,7 +328,7 @@ impl EtcdClient {
                 }
                 if let Some(lease) = *granted {
                     self.leases.push(lease);
-                    self.record_deadline(lease, number_in(&message, 3));
+                    self.record_deadline(lease, decode::<LeaseGrantResponse>(&message)?.ttl);
                     if self.leases.len() > 4 {
                         self.leases.remove(0);
                     }
@@ -360,7 +336,7 @@ impl EtcdClient {
             }
             Some(PendingCall::Members | PendingCall::Unlock) => {}
             Some(PendingCall::Lock) => {
-                self.lock_key = bytes_field(&message, 2).to_vec();
+                self.lock_key = decode::<LockResponse>(&message)?.key;
                 if self.lock_key.is_empty() {
                     return Err(format!("29: a lock without a key: {}", message.escape_ascii()));
                 }
@@ -383,13 +359,14 @@ impl EtcdClient {
         match (code, pending) {
             (UNAVAILABLE, _) | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
             (0, PendingCall::Read { range, min_revision, response, .. }) => {
-                let revision = codec::revision(&response);
+                let response: RangeResponse = decode(&response)?;
+                let revision = response.header.unwrap_or_default().revision;
                 let read_revision = if range.revision == 0 { revision } else { range.revision };
                 let mut expected = shared.oracle.model.range(&Range { revision: read_revision, ..range.clone() });
                 if range.flags & flag::KEYS_ONLY != 0 {
                     codec::clear_leases(&mut expected);
                 }
-                let response = codec::decode_result(op_field::RANGE, &response);
+                let response = codec::range_result(response);
                 if response != expected || revision < min_revision {
                     return Err(format!(
                         "12: a range shows {} at revision {revision}, and not {}; {min_revision} had been shown before: {}",
@@ -425,7 +402,7 @@ impl EtcdClient {
     fn on_renewed(&mut self, message: &[u8], shared: &mut SharedState) -> Verdict<u64> {
         let (lease, renewals_before) =
             self.pending_renewals.pop_front().ok_or("a renewal response without a request")?;
-        let (response_lease, ttl) = (number_in(message, 2), number_in(message, 3));
+        let LeaseKeepAliveResponse { id: response_lease, ttl, .. } = decode(message)?;
         shared.stats.etcd_replies += 1;
         if response_lease != lease {
             return Err(format!("24: lease {response_lease} is renewed, {lease} was to be"));
@@ -436,42 +413,42 @@ impl EtcdClient {
             }
             0 => {
                 self.leases.retain(|id| *id != lease);
-                Ok(codec::revision(message))
+                Ok(header_revision(message))
             }
             _ if shared.oracle.renewals(lease) <= renewals_before => {
                 Err(format!("24: lease {lease} is said to be renewed, and the log does not have it"))
             }
             _ => {
                 shared.stats.renewals += 1;
-                self.record_deadline(lease, ttl);
-                Ok(codec::revision(message))
+                self.record_deadline(lease, ttl as u64);
+                Ok(header_revision(message))
             }
         }
     }
 
-    fn on_watch_response(&mut self, message: &[u8], shared: &mut SharedState) -> Verdict<u64> {
-        let (id, revision) = (number_in(message, 2) as i64, codec::revision(message));
-        let [created, canceled, compacted] = [3, 4, 5].map(|field| number_in(message, field));
+    fn on_watch_response(&mut self, response: WatchResponse, shared: &mut SharedState) -> Verdict<u64> {
+        let WatchResponse { watch_id: id, created, canceled, compact_revision, .. } = response;
+        let revision = response.header.unwrap_or_default().revision;
         let oracle = &shared.oracle;
-        if created != 0 {
+        if created {
             let mut watch = self.pending_watches.pop_front().ok_or("30: a watch was created without a request")?;
-            if canceled == 0 {
+            if !canceled {
                 watch.on_created(oracle, revision);
                 self.watches.insert(id, watch);
             }
             return Ok(revision);
         }
-        if canceled != 0 {
+        if canceled {
             let watch = self.watches.remove(&id).ok_or("30: a watch ends that is not open")?;
-            shared.stats.compacted += u64::from(compacted != 0);
-            return match watch.is_cancelling || compacted != 0 {
+            shared.stats.compacted += u64::from(compact_revision != 0);
+            return match watch.is_cancelling || compact_revision != 0 {
                 true => Ok(revision),
-                false => Err(format!("30: a watch ends: {}", bytes_field(message, 6).escape_ascii())),
+                false => Err(format!("30: a watch ends: {}", response.cancel_reason)),
             };
         }
-        if fields(message).any(|(number, _)| number == 11) {
+        if !response.events.is_empty() {
             let watch = self.watches.get_mut(&id).ok_or("30: events of a watch that is not open")?;
-            shared.stats.etcd_events += watch.on_events(oracle, message)?;
+            shared.stats.etcd_events += watch.on_events(oracle, response)?;
             return Ok(revision);
         }
         shared.stats.progress += 1;
@@ -533,7 +510,7 @@ impl ProtocolClient for EtcdClient {
         let mut out = Vec::new();
         let with_client = |error: String, client_id: usize| format!("{error} (etcd client {client_id})");
         let client_id = self.conn.client_id;
-        for event in self.grpc.receive(bytes, &mut out).map_err(|error| with_client(error, client_id))? {
+        for event in self.grpc.receive(bytes, &mut out).map_err(|error| with_client(error.to_string(), client_id))? {
             self.conn.waiting_since = now;
             let verdict = match event {
                 GrpcEvent::Ready => {

@@ -1,5 +1,7 @@
 //! The parser for filter expressions. `not` has the highest precedence, then `and`, then `or`.
 
+use super::Reason;
+
 /// The maximum nesting depth of parentheses and `not`. The limit prevents a stack overflow.
 const DEPTH_MAX: u32 = 100;
 
@@ -68,7 +70,7 @@ impl<T> Expr<T> {
     }
 }
 
-pub fn parse(text: &str) -> Result<Expr<Comparison>, String> {
+pub fn parse(text: &str) -> Result<Expr<Comparison>, Reason> {
     let mut parser = Parser { text, position: 0 };
     parser.skip_whitespace();
     let expr = parser.parse_or(DEPTH_MAX)?;
@@ -93,11 +95,11 @@ impl<'a> Parser<'a> {
         &self.text[self.position..]
     }
 
-    fn syntax_error<T>(&self, expected: &str) -> Result<T, String> {
+    fn syntax_error<T>(&self, expected: &'static str) -> Result<T, Reason> {
         let consumed = &self.text[..self.position];
         let line = consumed.matches('\n').count() + 1;
         let column = consumed.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        Err(format!("{line}:{column} ({}): no match found, expected: {expected}", self.position))
+        Err(Reason::Syntax { line, column, offset: self.position, expected })
     }
 
     /// Skips whitespace. Returns false if there was none.
@@ -123,7 +125,7 @@ impl<'a> Parser<'a> {
         is_match
     }
 
-    fn parse_or(&mut self, depth: u32) -> Result<Expr<Comparison>, String> {
+    fn parse_or(&mut self, depth: u32) -> Result<Expr<Comparison>, Reason> {
         let mut operands = vec![self.parse_and(depth)?];
         while self.consume_keywords(&["or"]) {
             operands.push(self.parse_and(depth)?);
@@ -131,7 +133,7 @@ impl<'a> Parser<'a> {
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::Or(operands) })
     }
 
-    fn parse_and(&mut self, depth: u32) -> Result<Expr<Comparison>, String> {
+    fn parse_and(&mut self, depth: u32) -> Result<Expr<Comparison>, Reason> {
         let mut operands = vec![self.parse_unary(depth)?];
         while self.consume_keywords(&["and"]) {
             operands.push(self.parse_unary(depth)?);
@@ -139,7 +141,7 @@ impl<'a> Parser<'a> {
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::And(operands) })
     }
 
-    fn parse_unary(&mut self, depth: u32) -> Result<Expr<Comparison>, String> {
+    fn parse_unary(&mut self, depth: u32) -> Result<Expr<Comparison>, Reason> {
         if depth == 0 {
             return self.syntax_error("less nesting");
         }
@@ -157,7 +159,7 @@ impl<'a> Parser<'a> {
         if self.consume(")") { Ok(expr) } else { self.syntax_error("\")\"") }
     }
 
-    fn parse_comparison(&mut self) -> Result<Comparison, String> {
+    fn parse_comparison(&mut self) -> Result<Comparison, Reason> {
         let left = self.parse_operand()?;
         let negated = self.consume_keywords(&["not", "in"]);
         if negated || self.consume_keywords(&["in"]) {
@@ -165,7 +167,7 @@ impl<'a> Parser<'a> {
                 Operand::Path(path) => {
                     Ok(Comparison { path, operator: Operator::In, negated, value: left.into_value() })
                 }
-                Operand::Value(_) => Err("Invalid selector".into()),
+                Operand::Value(_) => Err(Reason::Malformed("Invalid selector")),
             };
         }
         let Operand::Path(path) = left else { return self.syntax_error("\"in\" or \"not in\"") };
@@ -175,7 +177,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the operator after a selector. Returns the operator and whether it is negated.
-    fn parse_operator(&mut self) -> Result<(Operator, bool), String> {
+    fn parse_operator(&mut self) -> Result<(Operator, bool), Reason> {
         let start = self.position;
         self.skip_whitespace();
         for (symbol, negated) in [("==", false), ("!=", true)] {
@@ -207,7 +209,7 @@ impl<'a> Parser<'a> {
         self.syntax_error("an operator: ==, !=, in, contains, matches, is empty")
     }
 
-    fn parse_operand(&mut self) -> Result<Operand, String> {
+    fn parse_operand(&mut self) -> Result<Operand, Reason> {
         match self.rest().bytes().next() {
             Some(b'a'..=b'z' | b'A'..=b'Z') => self.parse_path().map(Operand::Path),
             Some(b'-' | b'0'..=b'9') => self.parse_number().map(Operand::Value),
@@ -216,7 +218,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn parse_identifier(&mut self) -> Result<String, String> {
+    fn parse_identifier(&mut self) -> Result<String, Reason> {
         let rest = self.rest();
         if !rest.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return self.syntax_error("a name");
@@ -226,7 +228,7 @@ impl<'a> Parser<'a> {
         Ok(rest[..end].into())
     }
 
-    fn parse_path(&mut self) -> Result<Vec<String>, String> {
+    fn parse_path(&mut self) -> Result<Vec<String>, Reason> {
         let mut path = vec![self.parse_identifier()?];
         loop {
             if self.consume(".") {
@@ -236,7 +238,7 @@ impl<'a> Parser<'a> {
                 path.push(self.parse_string()?);
                 self.skip_whitespace();
                 if !self.consume("]") {
-                    return Err("Unclosed index expression".into());
+                    return Err(Reason::Malformed("Unclosed index expression"));
                 }
             } else {
                 return Ok(path);
@@ -244,26 +246,26 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn parse_number(&mut self) -> Result<String, String> {
+    fn parse_number(&mut self) -> Result<String, Reason> {
         let rest = self.rest();
         let end = rest.find([' ', '\t', '\r', '\n', ')']).unwrap_or(rest.len());
         let digits = rest[..end].strip_prefix('-').unwrap_or(&rest[..end]);
         let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         if !is_number(integer) || !is_number(fraction) || integer.len() > 1 && integer.starts_with('0') {
-            return Err("Invalid number literal".into());
+            return Err(Reason::Malformed("Invalid number literal"));
         }
         self.position += end;
         Ok(rest[..end].into())
     }
 
     /// Parses a string: raw in backquotes, or with escapes in double quotes.
-    fn parse_string(&mut self) -> Result<String, String> {
+    fn parse_string(&mut self) -> Result<String, Reason> {
         let rest = self.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '`')) else {
-            return Err("Invalid index".into());
+            return Err(Reason::Malformed("Invalid index"));
         };
-        let Some(end) = rest[1..].find(quote) else { return Err("Unterminated string literal".into()) };
+        let Some(end) = rest[1..].find(quote) else { return Err(Reason::Malformed("Unterminated string literal")) };
         let literal = &rest[..end + 2];
         self.position += literal.len();
         if quote == '`' {

@@ -80,7 +80,7 @@ fn malformed_filters_are_rejected_with_a_reason() {
         ("(Node == x", "expected: \")\""),
         ("Meta[\"x\" == 3", "Unclosed index expression"),
     ] {
-        let error = Filter::new(text, ROW).expect_err(text);
+        let error = Filter::new(text, ROW).expect_err(text).to_string();
         assert!(error.starts_with("Failed to create boolean expression evaluator: "), "{error}");
         assert!(error.contains(expected), "{text}: {error}");
     }
@@ -93,7 +93,7 @@ fn nesting_and_length_are_limited() {
     }
     let patterns = |count| vec!["Node matches `a`"; count].join(" or ");
     assert!(Filter::new(&patterns(PATTERNS_MAX), ROW).is_ok());
-    assert!(Filter::new(&patterns(PATTERNS_MAX + 1), ROW).unwrap_err().ends_with("16 regular expressions"));
+    assert!(Filter::new(&patterns(PATTERNS_MAX + 1), ROW).unwrap_err().to_string().ends_with("16 regular expressions"));
     let long_filter = vec!["Port == 80"; TERMS_MAX].join(" and ");
     assert!(Filter::new(&long_filter, ROW).unwrap().matches(&json!({"Port": 80})));
     assert!(Filter::new(&(long_filter + " and Port == 80"), ROW).is_err());

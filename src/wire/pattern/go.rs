@@ -7,11 +7,10 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
+use super::PatternError;
+
 /// The maximum number of large classes in a pattern. Each takes about 0.1 ms to compile.
 const LARGE_CLASSES_MAX: usize = 16;
-
-const TOO_MANY_CLASSES: &str = "the pattern has too many Unicode classes";
-const CANNOT_FOLD_CASE: &str = "with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p";
 
 struct Translator<'a> {
     rest: Peekable<Chars<'a>>,
@@ -23,20 +22,20 @@ struct Translator<'a> {
     flags: String,
 }
 
-/// Translates a pattern. Returns an error text if the pattern is not supported.
-pub fn translate(text: &str) -> Result<String, String> {
+/// Translates a pattern. Fails if the pattern is not supported.
+pub fn translate(text: &str) -> Result<String, PatternError> {
     let (rest, out) = (text.chars().peekable(), String::with_capacity(text.len()));
     let mut translator = Translator { rest, out, in_class: false, large_classes: 0, flags: String::new() };
     while let Some(ch) = translator.rest.next() {
         translator.translate_char(ch);
     }
     if let Some(unknown_flag) = translator.flags.chars().find(|flag| !"imsU-".contains(*flag)) {
-        return Err(format!("unknown flag {unknown_flag:?}"));
+        return Err(PatternError::UnknownFlag(unknown_flag));
     }
     // Case folding visits every character of a class, which takes up to 20 ms for a large one.
     match translator.flags.contains('i') {
-        true if translator.large_classes > 0 => Err(CANNOT_FOLD_CASE.into()),
-        false if translator.large_classes > LARGE_CLASSES_MAX => Err(TOO_MANY_CLASSES.into()),
+        true if translator.large_classes > 0 => Err(PatternError::CannotFoldCase),
+        false if translator.large_classes > LARGE_CLASSES_MAX => Err(PatternError::TooManyClasses),
         _ => Ok(translator.out),
     }
 }
@@ -151,9 +150,9 @@ mod tests {
     fn classes_that_are_slow_to_case_fold_are_rejected() {
         assert_eq!(translate("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");
         for text in [r"(?i)[\Wa]", "(?i)[ -\u{ffff}]", r"(?i)[\x{0}-\x{ffff}]", "(?i:[[:^alpha:]a])", r"(?s-i)\pL"] {
-            assert_eq!(translate(text).unwrap_err(), CANNOT_FOLD_CASE, "{text}");
+            assert_eq!(translate(text).unwrap_err(), PatternError::CannotFoldCase, "{text}");
         }
-        assert_eq!(translate(&r"\pL".repeat(LARGE_CLASSES_MAX + 1)).unwrap_err(), TOO_MANY_CLASSES);
-        assert_eq!(translate("(?x)#[\n[[^a]b]").unwrap_err(), "unknown flag 'x'");
+        assert_eq!(translate(&r"\pL".repeat(LARGE_CLASSES_MAX + 1)).unwrap_err(), PatternError::TooManyClasses);
+        assert_eq!(translate("(?x)#[\n[[^a]b]").unwrap_err(), PatternError::UnknownFlag('x'));
     }
 }

@@ -42,13 +42,13 @@ pub fn revision(response: &[u8]) -> u64 {
 }
 
 /// Wraps `request` in a RequestOp of a transaction.
-pub fn encode_op(field: u8, request: &[u8]) -> Vec<u8> {
+pub fn encode_op(field: u64, request: &[u8]) -> Vec<u8> {
     let mut op = Vec::with_capacity(request.len() + 4);
     put_field(&mut op, field, request);
     op
 }
 
 /// The field numbers of the request types in a RequestOp.
-pub const RANGE: u8 = 1;
-pub const PUT: u8 = 2;
-pub const DELETE: u8 = 3;
+pub const RANGE: u64 = 1;
+pub const PUT: u64 = 2;
+pub const DELETE: u64 = 3;

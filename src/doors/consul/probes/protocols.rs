@@ -3,8 +3,9 @@
 use quorate_door::probe::{Endpoint, Event, ProbeProtocol, Step};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::etcd::{HealthCheckRequest, HealthCheckResponse, ServingStatus, rpc};
 use quorate_wire::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
-use quorate_wire::protobuf::{number_in, put_bytes};
+use quorate_wire::protobuf::Message;
 
 use super::http::{HttpProbe, tail};
 use crate::host::ALIVE_OUTPUT;
@@ -81,20 +82,20 @@ struct GrpcHealth {
 }
 
 const GRPC_RESPONSE_MAX: usize = 64 << 10;
-const SERVING: u64 = 1;
-const SERVING_STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 impl GrpcHealth {
     fn on_grpc_event(&mut self, grpc_event: GrpcEvent) -> Option<Step> {
         match grpc_event {
             GrpcEvent::Ready => None,
-            GrpcEvent::Message(_, message) => Some(match number_in(&message, 1) {
-                SERVING => Step::Done(PASSING, format!("gRPC check {}: success", self.target)),
-                other => {
-                    let status = SERVING_STATUS_NAMES.get(other as usize).copied().unwrap_or("UNKNOWN");
-                    critical(format!("gRPC {} serving status: {status}", self.target))
-                }
-            }),
+            GrpcEvent::Message(_, message) => {
+                Some(match HealthCheckResponse::decode(&message[..]).unwrap_or_default().status() {
+                    ServingStatus::Serving => Step::Done(PASSING, format!("gRPC check {}: success", self.target)),
+                    other => {
+                        let status = ServingStatus::NAMES[other as usize];
+                        critical(format!("gRPC {} serving status: {status}", self.target))
+                    }
+                })
+            }
             GrpcEvent::Ended(_, code, error) => {
                 Some(critical(format!("rpc error: code = {} desc = {error}", code_name(code))))
             }
@@ -118,9 +119,8 @@ impl ProbeProtocol for GrpcHealth {
             Event::Connected => {
                 let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
                 self.client.authority = address.into();
-                let (mut out, mut request) = (self.client.connect(), Vec::new());
-                put_bytes(&mut request, 1, service.as_bytes());
-                self.client.call(&mut out, "/grpc.health.v1.Health/Check", &request);
+                let (mut out, request) = (self.client.connect(), HealthCheckRequest { service: service.into() });
+                self.client.call(&mut out, rpc::HEALTH_CHECK.path, &request.encode_to_vec());
                 Step::Send(out)
             }
             Event::Received(bytes) => {
@@ -130,7 +130,7 @@ impl ProbeProtocol for GrpcHealth {
                 }
                 let mut out = Vec::new();
                 match self.client.receive(bytes, &mut out) {
-                    Err(error) => critical(error),
+                    Err(error) => critical(error.to_string()),
                     Ok(events) => events.into_iter().find_map(|grpc_event| self.on_grpc_event(grpc_event)).unwrap_or(
                         match out.len() {
                             0 => Step::Receive,

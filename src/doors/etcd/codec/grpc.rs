@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use quorate_realms::reply::Status;
 use quorate_wire::hpack;
+use quorate_wire::schema::{HasSchema, InvalidMessage, decode_untrusted};
 
 /// The headers of every response: `:status 200` and `content-type: application/grpc`.
 pub const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
@@ -43,14 +44,14 @@ pub fn rpc_error(code: u8, text: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection { code, text: text.into() }
 }
 
-macro_rules! refusals {
+macro_rules! rejections {
     ($($name:ident $code:ident $text:literal)*) => {
         $(pub const $name: Rejection =
             Rejection { code: code::$code, text: Cow::Borrowed(concat!("etcdserver: ", $text)) };)*
     };
 }
 
-refusals! {
+rejections! {
     EMPTY_KEY INVALID_ARGUMENT "key is not provided"
     KEY_NOT_FOUND INVALID_ARGUMENT "key not found"
     VALUE_PROVIDED INVALID_ARGUMENT "value is provided"
@@ -261,8 +262,16 @@ pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usiz
     }
 }
 
+/// Decodes the request of a unary call that is not on the hot path.
+pub fn decode<M: HasSchema>(message: &[u8]) -> Result<M, Rejection> {
+    decode_untrusted(message).map_err(|error| unmarshal_error(false, error))
+}
+
 /// The error for a message that does not parse.
-pub fn unmarshal_error(is_stream: bool, error: &str) -> Rejection {
+pub fn unmarshal_error(is_stream: bool, error: InvalidMessage) -> Rejection {
+    if error == InvalidMessage::TooManyFields {
+        return TOO_LARGE;
+    }
     let context = if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
     rpc_error(code::INTERNAL, format!("grpc: {context}: {error}"))
 }

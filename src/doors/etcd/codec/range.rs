@@ -5,15 +5,16 @@
 use std::cmp::Ordering;
 
 use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
-use quorate_wire::json;
+use quorate_wire::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
 use quorate_wire::protobuf::{Fields, fields, put_number};
+use quorate_wire::schema::InvalidMessage;
 
 use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, Rejection, TOO_LARGE, code, rpc_error};
 use crate::codec::records::put_record;
 
 /// Fails if `reader` stopped at a malformed field.
 pub fn check_parsed(reader: &Fields<'_>) -> Result<(), Rejection> {
-    if reader.is_valid() { Ok(()) } else { Err(grpc::unmarshal_error(false, json::INVALID_WIRE_FORMAT)) }
+    if reader.is_valid() { Ok(()) } else { Err(grpc::unmarshal_error(false, InvalidMessage::WireFormat)) }
 }
 
 /// Rejects an empty or overlong key.
@@ -30,8 +31,8 @@ pub fn check_key(key: &[u8]) -> Result<(), Rejection> {
 pub struct RangeOptions {
     limit: i64,
     pub revision: i64,
-    sort_order: i64,
-    sort_target: i64,
+    sort_order: SortOrder,
+    sort_target: SortTarget,
     pub serializable: bool,
     /// Whether the response will be compared with the source cluster's during a move. This is not a request field.
     pub is_sampled: bool,
@@ -43,49 +44,34 @@ pub struct RangeOptions {
     max_create: i64,
 }
 
-const DESCEND: i64 = 2;
-/// The values of etcd's `SortTarget` enum.
-mod sort_target {
-    pub const KEY: i64 = 0;
-    pub const VERSION: i64 = 1;
-    pub const CREATE: i64 = 2;
-    pub const MOD: i64 = 3;
-    pub const VALUE: i64 = 4;
-}
-
-/// The field number of `range_end`. A request without it reads a single key.
-pub const RANGE_END_FIELD: u64 = 2;
-
 /// Parses and validates a request. Returns its key, range end and options.
 pub fn parse(message: &[u8]) -> Result<(&[u8], &[u8], RangeOptions), Rejection> {
     let (mut key, mut end, mut options) = (&[][..], &[][..], RangeOptions::default());
+    let (mut sort_order, mut sort_target) = (0, 0);
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         let (is_set, integer) = (value.number() != 0, value.number() as i64);
         match number {
-            1 => key = value.bytes(),
-            RANGE_END_FIELD => end = value.bytes(),
-            3 => options.limit = integer,
-            4 => options.revision = integer,
-            5 => options.sort_order = i64::from(integer as i32),
-            6 => options.sort_target = i64::from(integer as i32),
-            7 => options.serializable = is_set,
-            8 => options.keys_only = is_set,
-            9 => options.count_only = is_set,
-            10 => options.min_mod = integer,
-            11 => options.max_mod = integer,
-            12 => options.min_create = integer,
-            13 => options.max_create = integer,
+            RangeRequest::KEY => key = value.bytes(),
+            RangeRequest::RANGE_END => end = value.bytes(),
+            RangeRequest::LIMIT => options.limit = integer,
+            RangeRequest::REVISION => options.revision = integer,
+            RangeRequest::SORT_ORDER => sort_order = integer as i32,
+            RangeRequest::SORT_TARGET => sort_target = integer as i32,
+            RangeRequest::SERIALIZABLE => options.serializable = is_set,
+            RangeRequest::KEYS_ONLY => options.keys_only = is_set,
+            RangeRequest::COUNT_ONLY => options.count_only = is_set,
+            RangeRequest::MIN_MOD_REVISION => options.min_mod = integer,
+            RangeRequest::MAX_MOD_REVISION => options.max_mod = integer,
+            RangeRequest::MIN_CREATE_REVISION => options.min_create = integer,
+            RangeRequest::MAX_CREATE_REVISION => options.max_create = integer,
             _ => {}
         }
     }
     check_parsed(&reader)?;
     check_key(key)?;
-    if !(0..=DESCEND).contains(&options.sort_order)
-        || !(sort_target::KEY..=sort_target::VALUE).contains(&options.sort_target)
-    {
-        return Err(BAD_SORT);
-    }
+    options.sort_order = sort_order.try_into().map_err(|_| BAD_SORT)?;
+    options.sort_target = sort_target.try_into().map_err(|_| BAD_SORT)?;
     Ok((key, end, options))
 }
 
@@ -97,7 +83,9 @@ impl RangeOptions {
     /// Returns an error if `RangeStream` does not support these options.
     pub fn stream_error(&self) -> Option<Rejection> {
         let text = match self.sort_order {
-            1 | DESCEND if self.sort_target != sort_target::KEY || self.sort_order == DESCEND => {
+            SortOrder::Ascend | SortOrder::Descend
+                if self.sort_target != SortTarget::Key || self.sort_order == SortOrder::Descend =>
+            {
                 "RangeStream does not support custom sort orders"
             }
             _ if self.has_filters() => "RangeStream does not support revision filters",
@@ -115,12 +103,13 @@ impl RangeOptions {
     pub fn range_params(&self) -> RangeParams {
         // The realm can apply the limit if the records are sorted by key. It can also do so without a sort order and filters,
         // because etcd then applies the limit before it sorts. Ask for one extra record, to learn whether there are more.
-        let can_limit = self.sort_target == sort_target::KEY || self.sort_order == 0 && !self.has_filters();
+        let can_limit =
+            self.sort_target == SortTarget::Key || self.sort_order == SortOrder::None && !self.has_filters();
         let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
-        let is_descending = self.sort_target == sort_target::KEY && self.sort_order == DESCEND;
+        let is_descending = self.sort_target == SortTarget::Key && self.sort_order == SortOrder::Descend;
         let flags = [
             (flag::COUNT_ONLY, self.count_only),
-            (flag::KEYS_ONLY, self.keys_only && self.sort_target != sort_target::VALUE),
+            (flag::KEYS_ONLY, self.keys_only && self.sort_target != SortTarget::Value),
             (flag::DESCEND, is_descending),
             (flag::COUNT, limit > 0),
         ];
@@ -147,7 +136,7 @@ impl RangeOptions {
 
     /// Whether the realm returns records in the order of the response.
     pub fn is_key_order(&self) -> bool {
-        self.sort_target == sort_target::KEY
+        self.sort_target == SortTarget::Key
     }
 
     /// The maximum number of records in the response.
@@ -163,40 +152,44 @@ impl RangeOptions {
     pub fn put_response(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
         let max = self.limit().map_or(usize::MAX, |max| max as usize);
         let mut more = false;
-        if self.sort_target == sort_target::KEY {
+        if self.sort_target == SortTarget::Key {
             let mut entries = Record::decode_all(records);
             entries.by_ref().take(max).for_each(|record| self.put_kv(out, &record));
             more = entries.next().is_some();
         } else {
             let mut entries: Vec<Record<'_>> = Record::decode_all(records).collect();
             entries.sort_by(|a, b| match self.sort_order {
-                DESCEND => self.compare(b, a),
+                SortOrder::Descend => self.compare(b, a),
                 _ => self.compare(a, b),
             });
             more |= entries.len() > max;
             entries.iter().take(max).for_each(|record| self.put_kv(out, record));
         }
-        put_number(out, 3, u64::from(more && !self.count_only));
-        put_number(out, 4, count);
+        put_number(out, RangeResponse::MORE, u64::from(more && !self.count_only));
+        put_number(out, RangeResponse::COUNT, count);
     }
 
     pub fn put_kv(&self, out: &mut Vec<u8>, record: &Record<'_>) {
         let value = if self.keys_only { &[] } else { record.value };
-        let keeps_lease = !self.keys_only || self.sort_target == sort_target::VALUE;
-        put_record(out, 2, &Record { value, lease: if keeps_lease { record.lease } else { 0 }, ..*record });
+        let keeps_lease = !self.keys_only || self.sort_target == SortTarget::Value;
+        put_record(
+            out,
+            RangeResponse::KVS,
+            &Record { value, lease: if keeps_lease { record.lease } else { 0 }, ..*record },
+        );
     }
 
     pub fn is_descending(&self) -> bool {
-        self.sort_order == DESCEND
+        self.sort_order == SortOrder::Descend
     }
 
     /// The field by which a record is sorted: either a number or bytes.
     pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, &'a [u8]) {
         match self.sort_target {
-            sort_target::VERSION => (record.version, &[]),
-            sort_target::CREATE => (record.create_revision, &[]),
-            sort_target::MOD => (record.mod_revision, &[]),
-            sort_target::VALUE => (0, record.value),
+            SortTarget::Version => (record.version, &[]),
+            SortTarget::Create => (record.create_revision, &[]),
+            SortTarget::Mod => (record.mod_revision, &[]),
+            SortTarget::Value => (0, record.value),
             _ => (0, record.key),
         }
     }

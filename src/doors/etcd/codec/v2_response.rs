@@ -3,14 +3,12 @@
 use std::fmt::Write;
 
 use quorate_door::ClusterView;
-use quorate_realms::Member;
-use quorate_realms::core::Announcement;
 use quorate_realms::v2::ActionCounts;
 use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
-use quorate_wire::date;
+use quorate_wire::{date, etcd};
 use serde_json::{Value, json};
 
-use crate::codec::records::{Header, member_id};
+use crate::codec::cluster;
 
 /// A v2 error.
 #[derive(Debug, PartialEq, Eq)]
@@ -126,26 +124,8 @@ fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
 }
 
 pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -> Vec<Value> {
-    let cluster = Header::new(cluster_view).cluster;
-    let to_strings = |urls: Vec<&[u8]>| -> Vec<String> {
-        urls.into_iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
-    };
-    let member = |member: &Member| {
-        let announcement =
-            Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
-        let default_name = format!("node-{}", member.node);
-        let name = announcement
-            .as_ref()
-            .map(|announcement| announcement.name().unwrap_or(default_name.as_bytes()))
-            .unwrap_or_default();
-        json!({
-            "id": format!("{:x}", member_id(cluster, member.node.0)),
-            "name": String::from_utf8_lossy(name),
-            "peerURLs": [format!("{scheme}://{}", member.address)],
-            "clientURLs": to_strings(announcement.iter().flat_map(Announcement::urls).collect()),
-        })
-    };
-    cluster_view.members.iter().map(member).collect()
+    let to_json = |etcd::Member { id, name, peer_urls, client_urls, .. }| json!({ "id": format!("{id:x}"), "name": name, "peerURLs": peer_urls, "clientURLs": client_urls });
+    cluster::members(cluster_view, scheme, announcements).into_iter().map(to_json).collect()
 }
 
 /// The body of `/v2/stats/store`.

@@ -5,7 +5,11 @@ use quorate_realms::kv::ops::{
     TXN_MAX, Target, Txn, flag, reply_flag,
 };
 use quorate_realms::reply::Reply;
-use quorate_wire::protobuf::{Value, fields, put_message, put_number};
+use quorate_wire::etcd::{
+    self, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, EmptyResponse, LeaseGrantRequest,
+    PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+};
+use quorate_wire::protobuf::{Value, fields, put_message, put_number, repeated_field};
 
 use crate::codec::grpc::{
     KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, Rejection, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error,
@@ -19,12 +23,12 @@ pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Rejection> {
     for (number, value) in &mut reader {
         let mut set = |flag: u16| if value.number() != 0 { put.flags |= flag } else { put.flags &= !flag };
         match number {
-            1 => put.key = value.bytes(),
-            2 => put.value = value.bytes(),
-            3 => put.lease = value.number(),
-            4 => set(flag::PREV_KV),
-            5 => set(flag::KEEP_VALUE),
-            6 => set(flag::KEEP_LEASE),
+            PutRequest::KEY => put.key = value.bytes(),
+            PutRequest::VALUE => put.value = value.bytes(),
+            PutRequest::LEASE => put.lease = value.number(),
+            PutRequest::PREV_KV => set(flag::PREV_KV),
+            PutRequest::IGNORE_VALUE => set(flag::KEEP_VALUE),
+            PutRequest::IGNORE_LEASE => set(flag::KEEP_LEASE),
             _ => {}
         }
     }
@@ -44,9 +48,9 @@ pub fn parse_delete(message: &[u8]) -> Result<Delete, Rejection> {
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         match number {
-            1 => delete.key = value.bytes().to_vec(),
-            2 => delete.end = value.bytes().to_vec(),
-            3 => delete.flags = u16::from(value.number() != 0) * flag::PREV_KV,
+            DeleteRangeRequest::KEY => delete.key = value.bytes().to_vec(),
+            DeleteRangeRequest::RANGE_END => delete.end = value.bytes().to_vec(),
+            DeleteRangeRequest::PREV_KV => delete.flags = u16::from(value.number() != 0) * flag::PREV_KV,
             _ => {}
         }
     }
@@ -59,8 +63,7 @@ pub fn parse_delete(message: &[u8]) -> Result<Delete, Rejection> {
 pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Rejection> {
     let mut nodes = Vec::new();
     parse_node(message, TXN_MAX, &mut nodes, steps)?;
-    let txn = Txn { nodes };
-    Ok(txn)
+    Ok(Txn { nodes })
 }
 
 /// Recognises, without copying, a transaction that puts a key if it has a given mod revision and optionally reads it otherwise.
@@ -70,36 +73,37 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         let slot = match number {
-            COMPARE => &mut compare,
-            SUCCESS => &mut then,
-            FAILURE => &mut otherwise,
+            TxnRequest::COMPARE => &mut compare,
+            TxnRequest::SUCCESS => &mut then,
+            TxnRequest::FAILURE => &mut otherwise,
             _ => continue,
         };
         if slot.replace(value.bytes()).is_some() {
             return None;
         }
     }
-    let (op_field::PUT, put) = parse_oneof(then?)? else { return None };
+    let (RequestOp::PUT, put) = parse_oneof(then?)? else { return None };
     let put = parse_put(put).ok()?;
     let (mut compare_key, mut target, mut revision) = (&[][..], 0, 0);
     let mut compare_fields = fields(compare?);
     for (number, value) in &mut compare_fields {
         match number {
-            1 if value.number() == 0 => {} // The comparison must be EQUAL.
-            2 => target = value.number(),
-            3 => compare_key = value.bytes(),
-            6 => revision = value.number(),
+            etcd::Compare::RESULT if value.number() == CompareResult::Equal as u64 => {}
+            etcd::Compare::TARGET => target = value.number(),
+            etcd::Compare::KEY => compare_key = value.bytes(),
+            etcd::Compare::MOD_REVISION => revision = value.number(),
             _ => return None,
         }
     }
-    if compare_key != put.key || target != 2 || (revision as i64) < 0 {
+    if compare_key != put.key || target != CompareTarget::Mod as u64 || (revision as i64) < 0 {
         return None;
     }
     let get_on_failure = match otherwise.map(parse_oneof) {
         None => false,
-        Some(Some((op_field::RANGE, get))) => {
+        Some(Some((RequestOp::RANGE, get))) => {
             let mut get = fields(get);
-            let is_same_key = get.next().is_some_and(|(number, value)| number == 1 && value.bytes() == put.key);
+            let is_same_key =
+                get.next().is_some_and(|(number, value)| number == RangeRequest::KEY && value.bytes() == put.key);
             if !is_same_key || get.next().is_some() || !get.is_valid() {
                 return None;
             }
@@ -111,22 +115,11 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     is_valid.then_some(GuardedPut { put, revision, get_on_failure })
 }
 
-/// The field numbers of a `TxnRequest`.
-const COMPARE: u64 = 1;
-const SUCCESS: u64 = 2;
-const FAILURE: u64 = 3;
-/// The oneof field numbers of `RequestOp` and `ResponseOp`.
-pub(crate) mod op_field {
-    pub const RANGE: u64 = 1;
-    pub const PUT: u64 = 2;
-    pub const DELETE: u64 = 3;
-    pub const TXN: u64 = 4;
-}
-
 /// Appends a transaction to `nodes`, followed by its nested ones. `budget` limits the operations at this level.
 fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<u32, Rejection> {
     let mut reader = fields(message);
-    let mut counts = [0; 4];
+    // The number of compares and of operations in each branch, indexed by field number.
+    let mut counts = [0; TxnRequest::FAILURE as usize + 1];
     for (number, _) in &mut reader {
         if let Some(count) = counts.get_mut(number as usize) {
             *count += 1;
@@ -140,15 +133,14 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut 
     }
     let index = nodes.len();
     nodes.push(Node::default());
-    let fields_numbered = |field: u64| fields(message).filter(move |(number, _)| *number == field);
-    for (_, compare) in fields_numbered(COMPARE) {
-        nodes[index].compares.push(parse_compare(compare.bytes())?);
+    for compare in repeated_field(message, TxnRequest::COMPARE) {
+        nodes[index].compares.push(parse_compare(compare)?);
     }
-    for field in [SUCCESS, FAILURE] {
-        for (_, op) in fields_numbered(field) {
-            let step = parse_step(op.bytes(), remaining, nodes, steps)?;
+    for field in [TxnRequest::SUCCESS, TxnRequest::FAILURE] {
+        for op in repeated_field(message, field) {
+            let step = parse_step(op, remaining, nodes, steps)?;
             let node = &mut nodes[index];
-            if field == SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
+            if field == TxnRequest::SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
         }
     }
     Ok(index as u32)
@@ -156,21 +148,21 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut 
 
 /// Returns the oneof field number of an operation and the message in that field.
 fn parse_oneof(op: &[u8]) -> Option<(u64, &[u8])> {
-    let variants = fields(op).filter(|(number, _)| (op_field::RANGE..=op_field::TXN).contains(number));
+    let variants = fields(op).filter(|(number, _)| (RequestOp::RANGE..=RequestOp::TXN).contains(number));
     variants.last().map(|(number, value)| (number, value.bytes()))
 }
 
 fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<Step, Rejection> {
     Ok(match parse_oneof(op) {
-        Some((op_field::RANGE, message)) => {
+        Some((RequestOp::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
             Step::Range(options.to_txn_step(key, end))
         }
-        Some((op_field::PUT, message)) => {
+        Some((RequestOp::PUT, message)) => {
             let PutRef { key, value, lease, flags } = parse_put(message)?;
             Step::Put(Put { key: key.to_vec(), value: value.to_vec(), lease, flags })
         }
-        Some((op_field::DELETE, message)) => Step::Delete(parse_delete(message)?),
+        Some((RequestOp::DELETE_RANGE, message)) => Step::Delete(parse_delete(message)?),
         Some((_, message)) => Step::Node(parse_node(message, budget, nodes, steps)?),
         None => return Err(KEY_NOT_FOUND),
     })
@@ -182,39 +174,39 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         match number {
-            1 => result = value.number() as i32,
-            2 => target = value.number() as i32,
-            3 => key = value.bytes(),
-            4..=8 => operand = (number, value),
-            64 => end = value.bytes(),
+            etcd::Compare::RESULT => result = value.number() as i32,
+            etcd::Compare::TARGET => target = value.number() as i32,
+            etcd::Compare::KEY => key = value.bytes(),
+            etcd::Compare::VERSION..=etcd::Compare::LEASE => operand = (number, value),
+            etcd::Compare::RANGE_END => end = value.bytes(),
             _ => {}
         }
     }
     check_parsed(&reader)?;
     check_key(key)?;
     // Each target has its own oneof field. A value in another field counts as zero.
-    let operand_field = if (0..=4).contains(&target) { [4, 5, 6, 7, 8][target as usize] } else { 0 };
-    let value = if operand.0 == operand_field { operand.1 } else { Value::Varint(0) };
-    let op = match result {
-        0 => CompareOp::Equal,
-        1 => CompareOp::Greater,
-        2 => CompareOp::Less,
-        _ => CompareOp::NotEqual,
+    let value_in = |field| if operand.0 == field { operand.1 } else { Value::Varint(0) };
+    let op = CompareResult::try_from(result).map(|result| match result {
+        CompareResult::Equal => CompareOp::Equal,
+        CompareResult::Greater => CompareOp::Greater,
+        CompareResult::Less => CompareOp::Less,
+        CompareResult::NotEqual => CompareOp::NotEqual,
+    });
+    // Versions and revisions are never negative, so a negative operand gives the same result for every key.
+    let unsigned = |op, field, make_target: fn(u64) -> Target| match value_in(field).number() {
+        number if (number as i64) < 0 => constant_compare(matches!(op, CompareOp::Greater | CompareOp::NotEqual)),
+        number => (op, make_target(number)),
     };
-    let number = value.number();
-    // Versions and revisions are never negative. Lease ids can be.
-    let is_negative = target != 4 && (number as i64) < 0;
-    let (op, target) = match target {
+    let (op, target) = match (op, CompareTarget::try_from(target)) {
         // An unknown operator passes, but a value test still needs the key to exist.
-        3 if !(0..=3).contains(&result) => (CompareOp::NotEqual, Target::Version(0)),
-        _ if !(0..=3).contains(&result) => constant_compare(true),
-        3 => (op, Target::Value(value.bytes().to_vec())),
-        4 => (op, Target::Lease(number)),
-        _ if is_negative => constant_compare(matches!(op, CompareOp::Greater | CompareOp::NotEqual)),
-        0 => (op, Target::Version(number)),
-        1 => (op, Target::Create(number)),
-        2 => (op, Target::Mod(number)),
-        _ => constant_compare(op == CompareOp::Equal),
+        (Err(_), Ok(CompareTarget::Value)) => (CompareOp::NotEqual, Target::Version(0)),
+        (Err(_), _) => constant_compare(true),
+        (Ok(op), Ok(CompareTarget::Version)) => unsigned(op, etcd::Compare::VERSION, Target::Version),
+        (Ok(op), Ok(CompareTarget::Create)) => unsigned(op, etcd::Compare::CREATE_REVISION, Target::Create),
+        (Ok(op), Ok(CompareTarget::Mod)) => unsigned(op, etcd::Compare::MOD_REVISION, Target::Mod),
+        (Ok(op), Ok(CompareTarget::Value)) => (op, Target::Value(value_in(etcd::Compare::VALUE).bytes().to_vec())),
+        (Ok(op), Ok(CompareTarget::Lease)) => (op, Target::Lease(value_in(etcd::Compare::LEASE).number())),
+        (Ok(op), Err(_)) => constant_compare(op == CompareOp::Equal),
     };
     Ok(Compare { key: key.to_vec(), end: end.to_vec(), op, target })
 }
@@ -237,13 +229,13 @@ pub fn encode(op: Op) -> Result<Vec<u8>, Rejection> {
 /// Encodes a put, delete or transaction request as a command payload. `op_field` is its field number in a `RequestOp`.
 pub fn encode_command(op_field: u64, message: &[u8]) -> Result<Vec<u8>, Rejection> {
     match op_field {
-        op_field::PUT => {
+        RequestOp::PUT => {
             let PutRef { key, value, lease, flags } = parse_put(message)?;
             let mut payload = Vec::new();
             ops::write_put(&mut payload, key, value, lease, flags);
             Ok(payload)
         }
-        op_field::DELETE => encode(Op::Delete(parse_delete(message)?)),
+        RequestOp::DELETE_RANGE => encode(Op::Delete(parse_delete(message)?)),
         _ => encode(Op::Txn(parse_txn(message, &mut 0)?)),
     }
 }
@@ -253,8 +245,8 @@ pub fn parse_grant(message: &[u8]) -> Result<Grant, Rejection> {
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         match number {
-            1 => ttl_s = value.number() as i64,
-            2 => lease = value.number(),
+            LeaseGrantRequest::TTL => ttl_s = value.number() as i64,
+            LeaseGrantRequest::ID => lease = value.number(),
             _ => {}
         }
     }
@@ -268,40 +260,39 @@ pub fn parse_grant(message: &[u8]) -> Result<Grant, Rejection> {
 /// Appends the fields of a `PutResponse` that follow the header.
 pub fn write_put_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     if let Some(previous) = Record::decode_all(reply.body).next() {
-        put_record(out, 2, &previous);
+        put_record(out, PutResponse::PREV_KV, &previous);
     }
 }
 
 /// Appends the fields of a `DeleteRangeResponse` that follow the header.
 pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let (deleted, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
-    put_number(out, 2, u64::from_le_bytes(*deleted));
-    Record::decode_all(records).for_each(|previous| put_record(out, 3, &previous));
+    put_number(out, DeleteRangeResponse::DELETED, u64::from_le_bytes(*deleted));
+    Record::decode_all(records).for_each(|previous| put_record(out, DeleteRangeResponse::PREV_KVS, &previous));
 }
 
 /// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of each step's reply.
 pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
-    put_number(out, 2, u64::from(succeeded));
-    let (branch, mut rest) = (if succeeded { SUCCESS } else { FAILURE }, reply.body);
-    for (_, op) in fields(request).filter(|(number, _)| *number == branch) {
-        let Some((op_field, request)) = parse_oneof(op.bytes()) else { continue };
+    put_number(out, TxnResponse::SUCCEEDED, u64::from(succeeded));
+    let (branch, mut rest) = (if succeeded { TxnRequest::SUCCESS } else { TxnRequest::FAILURE }, reply.body);
+    for op in repeated_field(request, branch) {
+        let Some((op_field, request)) = parse_oneof(op) else { continue };
         let Some(step) = Reply::decode(&mut rest) else { return };
-        put_message(out, 3, |out| {
-            put_message(out, op_field as u8, |out| write_op_response(out, op_field, request, &step))
+        put_message(out, TxnResponse::RESPONSES, |out| {
+            put_message(out, op_field, |out| write_op_response(out, op_field, request, &step))
         });
     }
 }
 
 /// Whether the realm has truncated the result of any step of a transaction.
 pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
-    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 { SUCCESS } else { FAILURE };
-    let mut steps =
-        fields(request).filter(|(number, _)| *number == branch).filter_map(|(_, op)| parse_oneof(op.bytes()));
+    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 { TxnRequest::SUCCESS } else { TxnRequest::FAILURE };
+    let mut steps = repeated_field(request, branch).filter_map(parse_oneof);
     let mut rest = reply.body;
     steps.any(|(op_field, request)| {
         Reply::decode(&mut rest).is_some_and(|step| {
-            step.flags & reply_flag::PARTIAL != 0 || op_field == op_field::TXN && is_txn_partial(request, &step)
+            step.flags & reply_flag::PARTIAL != 0 || op_field == RequestOp::TXN && is_txn_partial(request, &step)
         })
     })
 }
@@ -309,11 +300,11 @@ pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
 /// Like `write_txn_response`, for a transaction that `parse_guarded` has recognised.
 pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
-    put_number(out, 2, u64::from(succeeded));
+    put_number(out, TxnResponse::SUCCEEDED, u64::from(succeeded));
     let Some(step) = Reply::decode(&mut &reply.body[..]) else { return };
-    let op_field = if succeeded { op_field::PUT } else { op_field::RANGE };
-    put_message(out, 3, |out| {
-        put_message(out, op_field as u8, |out| {
+    let op_field = if succeeded { ResponseOp::PUT } else { ResponseOp::RANGE };
+    put_message(out, TxnResponse::RESPONSES, |out| {
+        put_message(out, op_field, |out| {
             put_revision(out, step.revision);
             match RangeResult::parse(step.body).filter(|_| !succeeded) {
                 Some(parsed) => RangeOptions::default().put_response(out, parsed.bytes, parsed.count),
@@ -324,14 +315,14 @@ pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 }
 
 fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Reply<'_>) {
-    if op_field == op_field::TXN {
-        put_message(out, 1, |_| {});
+    if op_field == RequestOp::TXN {
+        put_message(out, EmptyResponse::HEADER, |_| {});
         return write_txn_response(out, request, step);
     }
     put_revision(out, step.revision);
     match op_field {
-        op_field::PUT => write_put_response(out, step),
-        op_field::DELETE => write_delete_response(out, step),
+        RequestOp::PUT => write_put_response(out, step),
+        RequestOp::DELETE_RANGE => write_delete_response(out, step),
         _ => {
             if let (Ok((_, _, options)), Some(parsed)) = (range::parse(request), RangeResult::parse(step.body)) {
                 options.put_response(out, parsed.bytes, parsed.count);
@@ -345,7 +336,7 @@ mod tests {
     use quorate_base::Rng;
     use quorate_realms::kv::ops::{RECORD_HEADER_BYTES, Write};
     use quorate_realms::reply::{self, Status};
-    use quorate_wire::protobuf::{put_bytes, put_message};
+    use quorate_wire::protobuf::put_bytes;
 
     use super::*;
 
@@ -354,28 +345,29 @@ mod tests {
         let mut message = Vec::new();
         let key = |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
         let rarely = |rng: &mut Rng| rng.chance(0.05);
-        put_message(&mut message, 1, |out| {
-            put_number(out, 1, u64::from(rarely(rng)));
-            put_number(out, 2, if rarely(rng) { rng.below(5) } else { 2 });
-            put_bytes(out, 3, key(rng));
-            put_number(out, if rarely(rng) { 4 } else { 6 }, if rarely(rng) { u64::MAX } else { rng.below(9) });
-            put_bytes(out, 64, if rarely(rng) { b"c" } else { b"" });
+        put_message(&mut message, TxnRequest::COMPARE, |out| {
+            put_number(out, etcd::Compare::RESULT, u64::from(rarely(rng)));
+            put_number(out, etcd::Compare::TARGET, if rarely(rng) { rng.below(5) } else { CompareTarget::Mod as u64 });
+            put_bytes(out, etcd::Compare::KEY, key(rng));
+            let operand = if rarely(rng) { etcd::Compare::VERSION } else { etcd::Compare::MOD_REVISION };
+            put_number(out, operand, if rarely(rng) { u64::MAX } else { rng.below(9) });
+            put_bytes(out, etcd::Compare::RANGE_END, if rarely(rng) { b"c" } else { b"" });
         });
         for _ in 0..if rarely(rng) { 2 } else { 1 } {
-            put_message(&mut message, 2, |out| {
-                put_message(out, if rarely(rng) { 3 } else { 2 }, |out| {
-                    put_bytes(out, 1, key(rng));
-                    put_bytes(out, 2, &vec![7; rng.below(300) as usize]);
-                    put_number(out, 3, rng.below(2));
-                    put_number(out, 4 + rng.below(3) as u8, u64::from(rarely(rng)));
+            put_message(&mut message, TxnRequest::SUCCESS, |out| {
+                put_message(out, if rarely(rng) { RequestOp::DELETE_RANGE } else { RequestOp::PUT }, |out| {
+                    put_bytes(out, PutRequest::KEY, key(rng));
+                    put_bytes(out, PutRequest::VALUE, &vec![7; rng.below(300) as usize]);
+                    put_number(out, PutRequest::LEASE, rng.below(2));
+                    put_number(out, PutRequest::PREV_KV + rng.below(3), u64::from(rarely(rng)));
                 });
             });
         }
         if rng.chance(0.7) {
-            put_message(&mut message, 3, |out| {
-                put_message(out, 1, |out| {
-                    put_bytes(out, 1, key(rng));
-                    put_number(out, 3 + rng.below(6) as u8, u64::from(rarely(rng)));
+            put_message(&mut message, TxnRequest::FAILURE, |out| {
+                put_message(out, RequestOp::RANGE, |out| {
+                    put_bytes(out, RangeRequest::KEY, key(rng));
+                    put_number(out, RangeRequest::LIMIT + rng.below(6), u64::from(rarely(rng)));
                 });
             });
         }

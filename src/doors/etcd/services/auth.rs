@@ -3,9 +3,15 @@
 use quorate_door::Cx;
 use quorate_realms::kv::ops::{AuthOp, Permission};
 use quorate_realms::reply::{Reply, Status};
-use quorate_wire::protobuf::{fields, put_bytes, put_field, put_message, put_number};
+use quorate_wire::etcd::{
+    self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleListResponse, AuthRoleRequest,
+    AuthRoleRevokePermissionRequest, AuthStatusResponse, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
+    AuthenticateResponse, PermissionType,
+};
+use quorate_wire::protobuf::put_fields;
 
-use crate::codec::grpc::{Rejection, TOO_LARGE, code, rpc_error};
+use crate::codec::grpc::{Rejection, TOO_LARGE, code, decode, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
 use crate::jwt::{Claims, Jwt};
@@ -27,64 +33,66 @@ pub(super) fn resolve_token_op(token: &[u8]) -> AuthOp {
     AuthOp::ResolveToken { token: token[..token.len().min(TOKEN_MAX)].to_vec() }
 }
 
-/// Returns the string fields 1 to `N` of a request.
-fn string_fields<const N: usize>(message: &[u8]) -> [Vec<u8>; N] {
-    let mut values = [const { Vec::new() }; N];
-    for (number, value) in fields(message) {
-        if let Some(text) = (number as usize).checked_sub(1).and_then(|index| values.get_mut(index)) {
-            *text = value.bytes().to_vec();
-        }
-    }
-    values
+/// Converts a permission for the realm. An unknown type counts as read and write.
+pub fn to_realm_permission(permission: etcd::Permission) -> Permission {
+    let kind = PermissionType::try_from(permission.perm_type).unwrap_or(PermissionType::ReadWrite);
+    Permission { key: permission.key, end: permission.range_end, kind: kind as u8 }
 }
 
-fn parse_permission(message: &[u8]) -> Permission {
-    let mut permission = Permission::default();
-    for (number, value) in fields(message) {
-        match number {
-            1 => permission.kind = value.number().min(2) as u8,
-            2 => permission.key = value.bytes().to_vec(),
-            3 => permission.end = value.bytes().to_vec(),
-            _ => {}
-        }
-    }
-    permission
+/// The user name and password in a request to log in, add a user or change a password. These requests all begin with the same two
+/// fields.
+fn credentials(message: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Rejection> {
+    decode(message).map(|AuthenticateRequest { name, password }| (name.into(), password.into()))
 }
 
 /// Translates a request into the realm's operation. Returns `None` if a password must be hashed first.
-fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Option<AuthOp> {
-    let [first, second, third] = string_fields(message);
-    Some(match method {
+fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Result<Option<AuthOp>, Rejection> {
+    let name = || decode(message).map(|AuthNameRequest { name }| name.into_bytes());
+    let role = || decode(message).map(|AuthRoleRequest { role }| role.into_bytes());
+    Ok(Some(match method {
         Method::AuthEnable => AuthOp::Enable { secret: door.config.secret },
         Method::AuthDisable => AuthOp::Disable,
         Method::AuthStatus => AuthOp::Status,
         Method::UserAdd => {
-            // No hashing is needed if the client sends a hash or creates a user without a password.
-            let options = fields(message).find(|(number, _)| *number == 3).map(|(_, value)| value.bytes());
-            let no_password = options.is_some_and(|options| fields(options).any(|(_, value)| value.number() != 0));
-            let hash = fields(message).find(|(number, _)| *number == 4).map(|(_, value)| value.bytes().to_vec());
-            return (no_password || hash.is_some())
-                .then(|| AuthOp::UserAdd { name: first, hash: hash.unwrap_or_default() });
+            let AuthUserAddRequest { name, options, hashed_password, .. } = decode(message)?;
+            if hashed_password.is_empty() && !options.is_some_and(|options| options.no_password) {
+                return Ok(None);
+            }
+            AuthOp::UserAdd { name: name.into(), hash: hashed_password.into() }
         }
-        Method::UserChangePassword if third.is_empty() => return None,
-        Method::UserChangePassword => AuthOp::UserChangePassword { name: first, hash: third },
-        Method::UserGet => AuthOp::UserGet { name: first },
+        Method::UserChangePassword => {
+            let AuthUserChangePasswordRequest { name, hashed_password, .. } = decode(message)?;
+            if hashed_password.is_empty() {
+                return Ok(None);
+            }
+            AuthOp::UserChangePassword { name: name.into(), hash: hashed_password.into() }
+        }
+        Method::UserGet => AuthOp::UserGet { name: name()? },
         Method::UserList => AuthOp::UserList,
-        Method::UserDelete => AuthOp::UserDelete { name: first },
-        Method::UserGrantRole => AuthOp::UserGrant { name: first, role: second },
-        Method::UserRevokeRole => AuthOp::UserRevoke { name: first, role: second },
-        Method::RoleAdd => AuthOp::RoleAdd { name: first },
-        Method::RoleGet => AuthOp::RoleGet { name: first },
-        Method::RoleList => AuthOp::RoleList,
-        Method::RoleDelete => AuthOp::RoleDelete { name: first },
-        Method::RoleGrantPermission => {
-            let field = fields(message).find(|(number, _)| *number == 2);
-            AuthOp::RoleGrant { name: first, permission: field.map(|(_, value)| parse_permission(value.bytes())) }
+        Method::UserDelete => AuthOp::UserDelete { name: name()? },
+        Method::UserGrantRole => {
+            let AuthUserGrantRoleRequest { user, role } = decode(message)?;
+            AuthOp::UserGrant { name: user.into(), role: role.into() }
         }
-        Method::RoleRevokePermission => AuthOp::RoleRevoke { name: first, key: second, end: third },
-        Method::Authenticate => AuthOp::GetPasswordHash { name: first },
-        _ => return None,
-    })
+        Method::UserRevokeRole => {
+            let AuthUserRevokeRoleRequest { name, role } = decode(message)?;
+            AuthOp::UserRevoke { name: name.into(), role: role.into() }
+        }
+        Method::RoleAdd => AuthOp::RoleAdd { name: name()? },
+        Method::RoleGet => AuthOp::RoleGet { name: role()? },
+        Method::RoleList => AuthOp::RoleList,
+        Method::RoleDelete => AuthOp::RoleDelete { name: role()? },
+        Method::RoleGrantPermission => {
+            let AuthRoleGrantPermissionRequest { name, perm } = decode(message)?;
+            AuthOp::RoleGrant { name: name.into(), permission: perm.map(to_realm_permission) }
+        }
+        Method::RoleRevokePermission => {
+            let AuthRoleRevokePermissionRequest { role, key, range_end } = decode(message)?;
+            AuthOp::RoleRevoke { name: role.into(), key, end: range_end }
+        }
+        Method::Authenticate => AuthOp::GetPasswordHash { name: credentials(message)?.0 },
+        _ => return Ok(None),
+    }))
 }
 
 /// The operation whose permission a request needs.
@@ -94,7 +102,7 @@ pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> Result
     }
     // `None` means that the request sets a password. Only root may do that, for any user, so an empty password change can stand
     // in for the request.
-    Ok(parse_auth_op(door, method, message)
+    Ok(parse_auth_op(door, method, message)?
         .unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }
 
@@ -142,8 +150,8 @@ impl Session {
         message: &[u8],
     ) -> Result<(), Rejection> {
         self.store_request(stream, message);
-        let Some(op) = parse_auth_op(door, method, message) else {
-            let [name, password] = string_fields(message);
+        let Some(op) = parse_auth_op(door, method, message)? else {
+            let (name, password) = credentials(message)?;
             if name.is_empty() {
                 return Err(Status::UserEmpty.into());
             }
@@ -172,16 +180,14 @@ impl Session {
         request: &[u8],
         reply: &Reply<'_>,
     ) -> Result<(), Rejection> {
-        let ([name], (_, revision)) = (string_fields(request), decode_user(reply.body));
+        let AuthenticateRequest { name, .. } = decode(request)?;
+        let (_, revision) = decode_user(reply.body);
         cx.spend(16 * SIGNATURE_COST); // Signing is much slower than verifying.
         let token = jwt
-            .sign(&String::from_utf8_lossy(&name), revision)
+            .sign(&name, revision)
             .ok_or_else(|| rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key"))?;
-        let header = Header::new(cx.cluster_view());
-        self.respond(cx, stream, |out| {
-            header.put(out, reply.revision);
-            put_bytes(out, 2, &token);
-        });
+        let header = Header::new(cx.cluster_view()).at(reply.revision);
+        self.respond_with(cx, stream, &AuthenticateResponse { header, token: to_text(&token) });
         Ok(())
     }
 
@@ -192,8 +198,9 @@ impl Session {
         }
         let Some(call) = self.conn().server.call_mut(stream) else { return };
         let (method, user) = (call.method, call.user);
-        let [name, _] = string_fields(&call.message);
-        let Some(hash) = hash else { return self.reject(cx, stream, &Status::AuthFailed.into()) };
+        let (Ok((name, _)), Some(hash)) = (credentials(&call.message), hash) else {
+            return self.reject(cx, stream, &Status::AuthFailed.into());
+        };
         if method == Method::Authenticate {
             cx.mark_authenticated();
         }
@@ -217,7 +224,7 @@ impl Session {
         hash: &[u8],
     ) -> Result<(), Rejection> {
         let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
-        let [_, password] = string_fields(&call.message);
+        let (_, password) = credentials(&call.message)?;
         if hash.is_empty() {
             let text = "auth: authentication failed, password was given for no password user";
             return Err(rpc_error(code::UNKNOWN, text));
@@ -251,31 +258,34 @@ impl<'a> BodyReader<'a> {
     }
 }
 
+fn to_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
 /// Appends the response fields that follow the header.
 pub fn put_reply(out: &mut Vec<u8>, method: Method, body: &[u8]) {
-    let mut reader = BodyReader(body);
+    let (mut reader, header) = (BodyReader(body), None);
+    let mut names = || Vec::from_iter(std::iter::from_fn(|| reader.take_string().map(to_text)));
     match method {
-        Method::AuthStatus => {
-            put_number(out, 2, reader.take(1).map_or(0, |byte| u64::from(byte[0])));
-            let revision = reader.take(8).and_then(|bytes| bytes.try_into().ok());
-            put_number(out, 3, revision.map_or(0, u64::from_le_bytes));
-        }
-        Method::UserGet | Method::UserList | Method::RoleList => {
-            while let Some(name) = reader.take_string() {
-                put_field(out, 2, name);
-            }
-        }
+        Method::UserList => put_fields(out, &AuthUserListResponse { header, users: names() }),
+        Method::UserGet | Method::RoleList => put_fields(out, &AuthRoleListResponse { header, roles: names() }),
         Method::RoleGet => {
-            while let Some(kind) = reader.take(1) {
-                let (key, end) = (reader.take_string().unwrap_or_default(), reader.take_string().unwrap_or_default());
-                put_message(out, 2, |out| {
-                    put_number(out, 1, u64::from(kind[0]));
-                    put_bytes(out, 2, key);
-                    put_bytes(out, 3, end);
-                });
-            }
+            let permissions = std::iter::from_fn(|| {
+                let perm_type = reader.take(1)?[0].into();
+                Some(etcd::Permission {
+                    perm_type,
+                    key: reader.take_string()?.into(),
+                    range_end: reader.take_string()?.into(),
+                })
+            });
+            put_fields(out, &AuthRoleGetResponse { header, perm: permissions.collect() });
         }
-        Method::Authenticate => put_bytes(out, 2, body),
+        Method::AuthStatus => {
+            let enabled = reader.take(1).is_some_and(|byte| byte != [0]);
+            let auth_revision = reader.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+            put_fields(out, &AuthStatusResponse { header, enabled, auth_revision });
+        }
+        Method::Authenticate => put_fields(out, &AuthenticateResponse { header, token: to_text(body) }),
         _ => {}
     }
 }

@@ -9,15 +9,17 @@ use quorate_realms::kv::ops::{self, Op, PutRef, Query, RangeResult, Record, repl
 use quorate_realms::kv::{self, ReadView};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
-use quorate_wire::json;
-use quorate_wire::protobuf::{fields, number_in, put_field, put_message, put_number};
+use quorate_wire::etcd::{
+    CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
+};
+use quorate_wire::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
 
-use crate::codec::cluster::put_members;
-use crate::codec::grpc::{self, Rejection, TOO_LARGE, code, rpc_error};
+use crate::codec::grpc::{self, Rejection, TOO_LARGE, code, decode, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::range::{self, RangeOptions};
-use crate::codec::records::{Header, put_lease};
-use crate::codec::{schema, write};
+use crate::codec::records::Header;
+use crate::codec::{cluster, schema, write};
 use crate::realm::{
     TOKEN_IGNORED, kv_command, kv_write, malformed_reply, ok_reply, propose, read_totals, request_view,
 };
@@ -91,13 +93,13 @@ impl Session {
                 self.store_request(stream, message);
             }
             Method::Compact => {
-                let revision = number_in(message, 1) as i64;
+                let revision = decode::<CompactionRequest>(message)?.revision as i64;
                 propose(cx, token, Op::Compact { revision: revision.max(0) as u64 })?;
             }
             Method::Grant => propose(cx, token, Op::Grant(write::parse_grant(message)?))?,
-            Method::Revoke => propose(cx, token, Op::Revoke { lease: number_in(message, 1) })?,
+            Method::Revoke => propose(cx, token, Op::Revoke { lease: number_in(message, LeaseId::ID) })?,
             Method::KeepAlive => {
-                let lease = number_in(message, 1);
+                let lease = number_in(message, LeaseId::ID);
                 self.renew(door, cx, stream, lease);
                 return Ok(());
             }
@@ -118,7 +120,7 @@ impl Session {
                 return Ok(());
             }
             Method::MemberList => {
-                let is_linearizable = number_in(message, 1) != 0;
+                let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
                 let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
                 // Only valid users may list members. The query for lease 0 serves as that check.
                 let query = Query::Lease { lease: 0, keys: false, from: Vec::new() }.encode();
@@ -205,8 +207,8 @@ impl Session {
                 Method::Grant => {
                     let (words, _) = reply.body.as_chunks::<8>();
                     let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-                    put_lease(out, words.next().unwrap_or(0));
-                    put_number(out, 3, words.next().unwrap_or(0));
+                    put_number(out, LeaseGrantResponse::ID, words.next().unwrap_or(0));
+                    put_number(out, LeaseGrantResponse::TTL, words.next().unwrap_or(0));
                 }
                 Method::Revoke | Method::Compact | Method::Unlock | Method::Proclaim | Method::Resign => {}
                 Method::Alarm | Method::Downgrade => status::put_maintenance_reply(out, method, reply.body),
@@ -239,12 +241,9 @@ impl Session {
                 }
             }
             Phase::Authorized if method == Method::MemberList => {
-                let (cluster_view, announcements) = (cx.cluster_view().clone(), ok_reply(bytes)?.body);
-                let scheme = door.config.peer_scheme();
-                self.respond(cx, stream, |out| {
-                    Header::new(&cluster_view).put(out, 0);
-                    put_members(out, 2, &cluster_view, scheme, announcements);
-                });
+                let members = cluster::members(cx.cluster_view(), door.config.peer_scheme(), ok_reply(bytes)?.body);
+                let header = Header::new(cx.cluster_view()).at(0);
+                self.respond_with(cx, stream, &MemberListResponse { header, members });
                 Ok(())
             }
             Phase::Authorized => self.propose_change(door, cx, stream, ok_reply(bytes)?.body),
@@ -328,7 +327,7 @@ impl Session {
         let (method, message) = (call.method, std::mem::take(&mut call.message));
         let history_scan = match method {
             Method::Hash => Some(HistoryScan::hash(view, 0)?),
-            Method::HashKv => Some(HistoryScan::hash(view, number_in(&message, 1))?),
+            Method::HashKv => Some(HistoryScan::hash(view, decode::<HashKvRequest>(&message)?.revision)?),
             Method::Snapshot if self.running_snapshots(cx) >= SNAPSHOTS_MAX => {
                 return Err(rpc_error(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests"));
             }
@@ -367,15 +366,16 @@ impl Session {
         let request = std::mem::take(&mut call.message);
         let reply = Reply::decode(&mut bytes).ok_or(malformed_reply())?;
         let header = Header::new(cx.cluster_view());
-        let lease = number_in(&request, 1);
+        let lease = number_in(&request, LeaseTimeToLiveRequest::ID);
         match reply.status {
             Status::Ok => {}
             Status::LeaseNotFound => {
-                self.respond(cx, stream, |out| {
-                    header.put(out, reply.revision);
-                    put_lease(out, lease);
-                    put_number(out, 3, -1i64 as u64);
-                });
+                let header = header.at(reply.revision);
+                self.respond_with(
+                    cx,
+                    stream,
+                    &LeaseTimeToLiveResponse { header, id: lease, ttl: -1, ..Default::default() },
+                );
                 return Ok(());
             }
             rejection => return Err(rejection.into()),
@@ -396,11 +396,10 @@ impl Session {
         }
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
-            put_lease(out, lease);
-            put_number(out, 3, word(16) / 1000);
-            put_number(out, 4, word(8));
-            let keys = fields(&request).filter(|(number, _)| *number == u64::from(KEYS_FIELD));
-            keys.for_each(|(_, key)| put_field(out, 5, key.bytes()));
+            put_number(out, LeaseTimeToLiveResponse::ID, lease);
+            put_number(out, LeaseTimeToLiveResponse::TTL, word(16) / 1000);
+            put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, word(8));
+            repeated_field(&request, KEYS_FIELD).for_each(|key| put_field(out, LeaseTimeToLiveResponse::KEYS, key));
         });
         Ok(())
     }
@@ -411,7 +410,9 @@ impl Session {
         let (words, _) = reply.body.as_chunks::<8>();
         let leases = words.get(1..).unwrap_or_default();
         for lease in leases {
-            put_message(&mut call.message, 2, |out| put_number(out, 1, u64::from_le_bytes(*lease)));
+            put_message(&mut call.message, LeaseLeasesResponse::LEASES, |out| {
+                put_number(out, LeaseId::ID, u64::from_le_bytes(*lease))
+            });
         }
         if reply.flags & reply_flag::PARTIAL != 0
             && let Some(last) = leases.last()
@@ -430,10 +431,11 @@ impl Session {
 }
 
 /// A field number that `LeaseTimeToLiveRequest` does not use.
-const KEYS_FIELD: u8 = 15;
+const KEYS_FIELD: u64 = 15;
 
 fn lease_query(request: &[u8], start_key: Vec<u8>) -> Vec<u8> {
-    Query::Lease { lease: number_in(request, 1), keys: number_in(request, 2) != 0, from: start_key }.encode()
+    let lease = number_in(request, LeaseTimeToLiveRequest::ID);
+    Query::Lease { lease, keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0, from: start_key }.encode()
 }
 
 /// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
@@ -441,7 +443,7 @@ pub(super) fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> 
     let is_self_validating =
         matches!(method, Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream);
     let schema = schema::request(method).filter(|_| !is_self_validating);
-    let result = schema.map_or(Ok(()), |schema| json::validate(schema, message));
+    let result = schema.map_or(Ok(()), |schema| schema.validate(message));
     result.map_err(|error| grpc::unmarshal_error(method.is_bidi_stream(), error))
 }
 

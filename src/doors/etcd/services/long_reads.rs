@@ -6,13 +6,14 @@
 use quorate_base::Nanos;
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
+use quorate_wire::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_wire::json;
 use quorate_wire::protobuf::put_message;
+use quorate_wire::schema::HasSchema;
 
 use crate::codec::grpc::{code, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
-use crate::codec::schema::RANGED;
 use crate::respond::{JSON, JSON_BYTE_COST};
 use crate::state::call::Phase;
 use crate::state::history_scan::HistoryScan;
@@ -155,7 +156,7 @@ impl Session {
             self.respond(cx, stream, |out| out.append(&mut part));
             return true;
         }
-        let mut text = json::from_protobuf(&RANGED, &part);
+        let mut text = json::from_protobuf(RangeResponse::schema(), &part);
         cx.spend(text.len() * JSON_BYTE_COST);
         match (is_first, has_records) {
             (true, _) => self.begin_json(cx, stream, scan),
@@ -195,7 +196,7 @@ impl Session {
         }
         let header = Header::new(cx.cluster_view());
         self.send_message(cx, stream, |out| {
-            put_message(out, 1, |out| {
+            put_message(out, RangeStreamResponse::RANGE_RESPONSE, |out| {
                 if is_last {
                     header.put(out, scan.revision);
                 }

@@ -1,11 +1,12 @@
 //! The `Hash`, `HashKV` and `Snapshot` calls. They scan a read view incrementally, at the client's pace.
 
-use quorate_bolt::records::{self, Change, KeyValue, Revision};
+use quorate_bolt::records::{self, Change, Pair, Revision};
 use quorate_bolt::{HashKv, Writer};
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_realms::kv::{HistoryCursor, KeyChange, ReadView};
-use quorate_wire::protobuf::{put_bytes, put_number};
+use quorate_wire::etcd::{HashKvResponse, SnapshotResponse};
+use quorate_wire::protobuf::put_fields;
 
 use crate::codec::grpc::{code, rpc_error};
 use crate::codec::methods::Method;
@@ -55,17 +56,13 @@ impl Session {
                     *pass = HistoryPass::Hash(hash, revision);
                     return false;
                 }
-                let header = Header::new(cx.cluster_view());
-                let is_hash_only = self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Hash);
-                self.respond(cx, stream, |out| {
-                    header.put(out, view.revision());
-                    put_number(out, 2, u64::from(hash.finish()));
-                    if is_hash_only {
-                        return;
-                    }
-                    put_number(out, 3, compact_revision(view).unwrap_or(u64::MAX));
-                    put_number(out, 4, revision);
-                });
+                let header = Header::new(cx.cluster_view()).at(view.revision());
+                let mut response = HashKvResponse { header, hash: hash.finish(), ..HashKvResponse::default() };
+                if self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::HashKv) {
+                    response.compact_revision = compact_revision(view).map_or(-1, |revision| revision as i64);
+                    response.hash_revision = revision;
+                }
+                self.respond_with(cx, stream, &response);
                 true
             }
             HistoryPass::Plan(export, mut plan) => {
@@ -143,11 +140,13 @@ impl Session {
 
     fn send_chunk(&mut self, cx: &mut Cx<'_>, stream: u32, chunk: &[u8], remaining: &mut u64, storage_version: &str) {
         *remaining = remaining.saturating_sub(chunk.len() as u64);
-        self.send_message(cx, stream, |out| {
-            put_number(out, 2, *remaining);
-            put_bytes(out, 3, chunk);
-            put_bytes(out, 4, storage_version.as_bytes());
-        });
+        let response = SnapshotResponse {
+            header: None,
+            remaining_bytes: *remaining,
+            blob: chunk.into(),
+            version: storage_version.into(),
+        };
+        self.send_message(cx, stream, |out| put_fields(out, &response));
     }
 
     /// Whether the client has read enough output for the next slice to run.
@@ -164,7 +163,7 @@ impl Session {
     }
 }
 
-fn write_buckets(writer: &mut Writer, buckets: &[(&'static str, Vec<KeyValue>)]) {
+fn write_buckets(writer: &mut Writer, buckets: &[(&'static str, Vec<Pair>)]) {
     for (name, pairs) in buckets {
         writer.begin_bucket(name);
         pairs.iter().for_each(|(key, value)| writer.put(key, value));

@@ -4,10 +4,13 @@ use quorate_base::{self as base, MemberChange, Nanos, NodeId, Verdict};
 use quorate_door::{ClusterView, Cx};
 use quorate_realms::Member;
 use quorate_realms::core::Announcement;
-use quorate_wire::protobuf::{fields, number_in, put_message};
+use quorate_wire::etcd::{
+    EmptyResponse, MemberAddRequest, MemberAddResponse, MemberId, MemberListResponse, MemberUpdateRequest,
+    MoveLeaderRequest,
+};
 
-use crate::codec::cluster::{put_member, put_members};
-use crate::codec::grpc::{self, Rejection};
+use crate::codec::cluster;
+use crate::codec::grpc::{self, Rejection, decode};
 use crate::codec::methods::Method;
 use crate::codec::records::{Header, member_id};
 use crate::state::call::{PendingChange, Phase};
@@ -17,11 +20,9 @@ use crate::state::session::Session;
 /// How long a peer link must be up before the strict reconfiguration check counts the peer as healthy.
 const HEALTH_INTERVAL: Nanos = Nanos(5_000_000_000);
 
-/// Validates the peer URLs in field `number` and returns the address of the first.
-fn parse_peer_address(message: &[u8], number: u64) -> Result<String, Rejection> {
-    let urls = fields(message).filter(|(field, _)| *field == number).map(|(_, url)| url.bytes());
-    let mut addresses = urls.map(|url| {
-        let url = std::str::from_utf8(url).ok()?;
+/// Validates peer URLs and returns the address of the first.
+fn parse_peer_address(urls: &[String]) -> Result<String, Rejection> {
+    let mut addresses = urls.iter().map(|url| {
         let host = url.strip_prefix("http://").or(url.strip_prefix("https://"))?;
         base::Member::is_valid_address(host).then(|| host.to_owned())
     });
@@ -34,7 +35,10 @@ fn parse_peer_address(message: &[u8], number: u64) -> Result<String, Rejection> 
 
 /// Runs the checks that need no replicated state.
 pub fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
-    if method == Method::MemberAdd { parse_peer_address(message, 1).map(|_| ()) } else { Ok(()) }
+    if method == Method::MemberAdd {
+        parse_peer_address(&decode::<MemberAddRequest>(message)?.peer_urls)?;
+    }
+    Ok(())
 }
 
 /// Picks an unused node id. Avoids the ids of removed members if possible, because their disks might come back.
@@ -54,16 +58,18 @@ fn parse_change(
 ) -> Result<MemberChange, Rejection> {
     if method == Method::MemberAdd {
         let node = unused_node_id(cluster_view, announcements).ok_or(grpc::NOT_STARTED)?;
-        return Ok(MemberChange::Add {
-            node,
-            address: parse_peer_address(message, 1)?,
-            is_voter: number_in(message, 2) == 0,
-        });
+        let MemberAddRequest { peer_urls, is_learner } = decode(message)?;
+        return Ok(MemberChange::Add { node, address: parse_peer_address(&peer_urls)?, is_voter: !is_learner });
     }
     if method == Method::MoveLeader && cluster_view.leader != Some(cluster_view.node_id) {
         return Err(grpc::NOT_LEADER);
     }
-    let (cluster, id) = (Header::new(cluster_view).cluster, number_in(message, 1));
+    let id = match method {
+        Method::MoveLeader => decode::<MoveLeaderRequest>(message)?.target_id,
+        Method::MemberUpdate => decode::<MemberUpdateRequest>(message)?.id,
+        _ => decode::<MemberId>(message)?.id,
+    };
+    let cluster = Header::new(cluster_view).cluster;
     let member = cluster_view.members.iter().find(|member| member_id(cluster, member.node.0) == id);
     let Some(&Member { node, .. }) = member else {
         return Err(if method == Method::MoveLeader { grpc::BAD_TRANSFEREE } else { grpc::MEMBER_NOT_FOUND });
@@ -71,7 +77,10 @@ fn parse_change(
     Ok(match method {
         Method::MemberRemove => MemberChange::Remove { node },
         Method::MemberPromote => MemberChange::Promote { node },
-        Method::MemberUpdate => MemberChange::UpdateAddress { node, address: parse_peer_address(message, 2)? },
+        Method::MemberUpdate => MemberChange::UpdateAddress {
+            node,
+            address: parse_peer_address(&decode::<MemberUpdateRequest>(message)?.peer_urls)?,
+        },
         _ => MemberChange::TransferLeadership { node },
     })
 }
@@ -170,37 +179,30 @@ impl Session {
         let PendingChange { change, announcements } = *pending;
         let mut cluster_view = cx.cluster_view().clone();
         apply(&mut cluster_view.members, &change);
-        let (header, scheme) = (Header::new(&cluster_view), door.config.peer_scheme());
-        self.respond(cx, stream, |out| {
-            header.put(out, 0);
-            match change {
-                MemberChange::TransferLeadership { .. } => {}
-                MemberChange::Add { node, .. } => {
-                    let added = cluster_view.members.iter().find(|member| member.node == node);
-                    added.into_iter().for_each(|added| {
-                        put_message(out, 2, |out| put_member(out, header.cluster, added, scheme, &announcements))
-                    });
-                    put_members(out, 3, &cluster_view, scheme, &announcements);
-                }
-                _ => put_members(out, 2, &cluster_view, scheme, &announcements),
+        let members = cluster::members(&cluster_view, door.config.peer_scheme(), &announcements);
+        let header = Header::new(&cluster_view).at(0);
+        match change {
+            MemberChange::TransferLeadership { .. } => self.respond_with(cx, stream, &EmptyResponse { header }),
+            MemberChange::Add { node, .. } => {
+                let index = cluster_view.members.iter().position(|member| member.node == node);
+                let member = index.map(|index| members[index].clone());
+                self.respond_with(cx, stream, &MemberAddResponse { header, member, members });
             }
-        });
+            _ => self.respond_with(cx, stream, &MemberListResponse { header, members }),
+        }
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::protobuf::put_bytes;
-
     use super::*;
 
     #[test]
     fn peer_urls_parse_like_etcd() {
         let parse = |urls: &[&str]| {
-            let mut message = Vec::new();
-            urls.iter().for_each(|url| put_bytes(&mut message, 1, url.as_bytes()));
-            parse_peer_address(&message, 1).map_err(|rejection| rejection.text.into_owned())
+            let urls: Vec<String> = urls.iter().map(|url| url.to_string()).collect();
+            parse_peer_address(&urls).map_err(|rejection| rejection.text.into_owned())
         };
         assert_eq!(parse(&["http://10.0.0.7:2380"]), Ok("10.0.0.7:2380".to_owned()));
         assert_eq!(parse(&["https://[::1]:2380"]), Ok("[::1]:2380".to_owned()));

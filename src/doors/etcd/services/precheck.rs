@@ -8,11 +8,12 @@ use quorate_base::Nanos;
 use quorate_door::{Cx, WriteHeader};
 use quorate_realms::kv::ops::{self, Op};
 use quorate_realms::precheck::PrecheckResult;
+use quorate_wire::etcd::{LeaseId, RequestOp};
 use quorate_wire::protobuf::number_in;
 
 use crate::codec::grpc::{BAD_TOKEN, Rejection};
 use crate::codec::methods::Method;
-use crate::codec::write::{self, op_field};
+use crate::codec::write;
 use crate::realm::{PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
 use crate::services::dispatch::{check_size, validate};
 use crate::services::{auth, recipes, status};
@@ -26,13 +27,13 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec
     let payload = match method {
         Method::Put | Method::Txn => {
             let payload =
-                write::encode_command(if method == Method::Put { op_field::PUT } else { op_field::TXN }, message)?;
+                write::encode_command(if method == Method::Put { RequestOp::PUT } else { RequestOp::TXN }, message)?;
             check_size(message)?;
             payload
         }
-        Method::DeleteRange => write::encode_command(op_field::DELETE, message)?,
+        Method::DeleteRange => write::encode_command(RequestOp::DELETE_RANGE, message)?,
         Method::Compact => Op::Compact { revision: 0 }.encode(),
-        Method::Revoke => Op::Revoke { lease: number_in(message, 1) }.encode(),
+        Method::Revoke => Op::Revoke { lease: number_in(message, LeaseId::ID) }.encode(),
         Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these.
         Method::Alarm | Method::Downgrade => {
             return Ok((ops::MAINTAIN, status::parse(method, message)?.encode()));

@@ -6,11 +6,15 @@
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, Delete, Grant, Op, Put, RangeResult, Record, Step, reply_flag};
 use quorate_realms::reply::{Reply, Status};
-use quorate_wire::protobuf::{fields, put_bytes, put_message, put_number};
+use quorate_wire::etcd::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, LockRequest, LockResponse,
+    ProclaimRequest, UnlockRequest,
+};
+use quorate_wire::protobuf::Message;
 
-use crate::codec::grpc::{Rejection, code, rpc_error};
+use crate::codec::grpc::{Rejection, code, decode, rpc_error};
 use crate::codec::methods::Method;
-use crate::codec::range::{check_key, check_parsed};
+use crate::codec::range::check_key;
 use crate::codec::records::{Header, put_record};
 use crate::codec::write;
 use crate::realm::{TOKEN_IGNORED, TOKEN_RECIPE_KEY, kv_write, malformed_reply, propose};
@@ -24,69 +28,42 @@ use crate::state::session::Session;
 /// The TTL of the lease that the door grants when the client supplies none.
 const LOCK_TTL_S: u64 = 60;
 
-/// A parsed `LeaderKey`.
-#[derive(Debug, Default)]
-struct LeaderKey {
-    name: Vec<u8>,
-    key: Vec<u8>,
-    create_revision: u64,
-    lease: u64,
-}
-
-fn parse_leader_key(message: &[u8]) -> Result<LeaderKey, Rejection> {
-    let field = fields(message).find(|(number, _)| *number == 1);
-    let field = field.ok_or(rpc_error(code::UNKNOWN, "\"leader\" field must be provided"))?.1.bytes();
-    let mut leader = LeaderKey::default();
-    let mut reader = fields(field);
-    for (number, value) in &mut reader {
-        match number {
-            1 => leader.name = value.bytes().to_vec(),
-            2 => leader.key = value.bytes().to_vec(),
-            3 => leader.create_revision = value.number(),
-            4 => leader.lease = value.number(),
-            _ => {}
+/// Parses the request of `Lock`, `Campaign`, `Leader` or `Observe`.
+fn parse(method: Method, message: &[u8]) -> Result<Recipe, Rejection> {
+    let recipe = Recipe::default();
+    match method {
+        Method::Lock => decode(message).map(|LockRequest { name, lease }| Recipe { name, lease, ..recipe }),
+        Method::Campaign => {
+            decode(message).map(|CampaignRequest { name, lease, value }| Recipe { name, lease, value, ..recipe })
         }
+        _ => decode(message).map(|LeaderRequest { name }| Recipe { name, ..recipe }),
     }
-    check_parsed(&reader)?;
-    check_key(&leader.key)?;
-    Ok(leader)
-}
-
-fn parse(method: Method, message: &[u8]) -> Recipe {
-    let mut recipe = Recipe::default();
-    for (number, value) in fields(message) {
-        match number {
-            1 => recipe.name = value.bytes().to_vec(),
-            2 => recipe.lease = value.number(),
-            3 if method == Method::Campaign => recipe.value = value.bytes().to_vec(),
-            _ => {}
-        }
-    }
-    recipe
 }
 
 /// Returns the first write that a lock or election call makes. `Leader` and `Observe` only read, so they do not use this
 /// function.
 pub(super) fn first_write(method: Method, message: &[u8]) -> Result<Op, Rejection> {
-    let mut recipe = parse(method, message);
     Ok(match method {
         Method::Unlock => {
-            check_key(&recipe.name)?;
-            Op::Delete(Delete { key: recipe.name, ..Delete::default() })
+            let UnlockRequest { key } = decode(message)?;
+            check_key(&key)?;
+            Op::Delete(Delete { key, ..Delete::default() })
         }
-        Method::Resign => {
-            let LeaderKey { key, create_revision, .. } = parse_leader_key(message)?;
-            let delete = Step::Delete(Delete { key: key.clone(), ..Delete::default() });
-            txn_if_created_at(&key, create_revision, vec![delete], Vec::new())
+        Method::Resign | Method::Proclaim => {
+            let ProclaimRequest { leader, value } = decode(message)?;
+            let LeaderKey { key, rev, lease, .. } =
+                leader.ok_or(rpc_error(code::UNKNOWN, "\"leader\" field must be provided"))?;
+            check_key(&key)?;
+            let step = match method {
+                Method::Resign => Step::Delete(Delete { key: key.clone(), ..Delete::default() }),
+                _ => Step::Put(Put { key: key.clone(), value, lease, flags: 0 }),
+            };
+            txn_if_created_at(&key, rev, vec![step], Vec::new())
         }
-        Method::Proclaim => {
-            let LeaderKey { key, create_revision, lease, .. } = parse_leader_key(message)?;
-            let value = fields(message).find(|(number, _)| *number == 2).map_or(&[][..], |(_, v)| v.bytes());
-            let put = Step::Put(Put { key: key.clone(), value: value.to_vec(), lease, flags: 0 });
-            txn_if_created_at(&key, create_revision, vec![put], Vec::new())
-        }
-        _ if recipe.lease == 0 => Op::Grant(Grant { lease: 0, ttl_s: LOCK_TTL_S }),
-        _ => recipe.create_key()?,
+        _ => match parse(method, message)? {
+            Recipe { lease: 0, .. } => Op::Grant(Grant { lease: 0, ttl_s: LOCK_TTL_S }),
+            mut recipe => recipe.create_key()?,
+        },
     })
 }
 
@@ -99,12 +76,12 @@ impl Session {
         method: Method,
         message: &[u8],
     ) -> Result<Phase, Rejection> {
-        let mut recipe = parse(method, message);
+        if matches!(method, Method::Unlock | Method::Resign | Method::Proclaim) {
+            propose(cx, u64::from(stream), first_write(method, message)?)?;
+            return Ok(Phase::Pending);
+        }
+        let mut recipe = parse(method, message)?;
         match method {
-            Method::Unlock | Method::Resign | Method::Proclaim => {
-                propose(cx, u64::from(stream), first_write(method, message)?)?;
-                return Ok(Phase::Pending);
-            }
             Method::Leader | Method::Observe => {
                 recipe.step = RecipeStep::Reading;
                 read_contenders(cx, stream, &recipe, Consistency::Linearizable, None);
@@ -132,10 +109,9 @@ impl Session {
             let Some(method) = self.conn().server.call_mut(stream).map(|call| call.method) else {
                 return Ok(());
             };
-            let mut message = Vec::new();
-            put_bytes(&mut message, 1, &recipe.name);
-            put_number(&mut message, 2, u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?));
-            put_bytes(&mut message, 3, &recipe.value);
+            let lease = u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?);
+            // Without a value, this message is also a valid `LockRequest`.
+            let message = CampaignRequest { name: recipe.name, lease, value: recipe.value }.encode_to_vec();
             return self.check_and_execute(door, cx, stream, method, &message);
         }
         let mut inner = reply.body;
@@ -204,19 +180,14 @@ impl Session {
             recipe.watch_number = self.open_internal_watch(door, cx, stream, (&key, &[]), reply.revision);
             return self.wait_for_watch(stream, recipe);
         }
-        let header = Header::new(cx.cluster_view());
-        self.respond(cx, stream, |out| {
-            header.put(out, reply.revision);
-            if method == Method::Lock {
-                return put_bytes(out, 2, &recipe.key);
-            }
-            put_message(out, 2, |out| {
-                put_bytes(out, 1, &recipe.name);
-                put_bytes(out, 2, &recipe.key);
-                put_number(out, 3, recipe.create_revision);
-                put_number(out, 4, recipe.lease);
-            });
-        });
+        let header = Header::new(cx.cluster_view()).at(reply.revision);
+        let Recipe { name, key, create_revision, lease, .. } = *recipe;
+        if method == Method::Lock {
+            self.respond_with(cx, stream, &LockResponse { header, key });
+        } else {
+            let leader = Some(LeaderKey { name, key, rev: create_revision, lease });
+            self.respond_with(cx, stream, &CampaignResponse { header, leader });
+        }
         Ok(())
     }
 
@@ -249,7 +220,7 @@ impl Session {
             let oldest = oldest.ok_or(rpc_error(code::UNKNOWN, "election: no leader"))?;
             self.respond(cx, stream, |out| {
                 header.put(out, reply.revision);
-                put_record(out, 2, &oldest);
+                put_record(out, LeaderResponse::KV, &oldest);
             });
             return Ok(());
         }
@@ -259,7 +230,7 @@ impl Session {
             recipe.last_sent = (oldest.key.to_vec(), oldest.mod_revision);
             self.send_message(cx, stream, |out| {
                 header.put(out, reply.revision);
-                put_record(out, 2, &oldest);
+                put_record(out, LeaderResponse::KV, &oldest);
             });
         }
         if recipe.watch_number == 0 {

@@ -3,10 +3,11 @@
 use quorate_door::{Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops;
 use quorate_realms::reply::{Reply, Status};
+use quorate_wire::etcd::LeaseKeepAliveResponse;
 use quorate_wire::protobuf::put_number;
 
 use crate::codec::grpc::{self, TIMED_OUT};
-use crate::codec::records::{Header, put_lease};
+use crate::codec::records::Header;
 use crate::state::renewals::{Renewal, RenewalBatcher};
 use crate::state::session::Session;
 
@@ -39,8 +40,8 @@ impl Session {
         let header = Header::new(cx.cluster_view());
         self.send_message(cx, stream, |out| {
             header.put(out, revision);
-            put_lease(out, lease);
-            put_number(out, 3, ttl_s);
+            put_number(out, LeaseKeepAliveResponse::ID, lease);
+            put_number(out, LeaseKeepAliveResponse::TTL, ttl_s);
         });
         self.finish_keep_alive_if_done(cx, stream);
     }

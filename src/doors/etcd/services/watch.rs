@@ -5,7 +5,8 @@ use quorate_door::watch::{Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, W
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, KEY_MAX, Record};
 use quorate_realms::reply::{Reply, Status};
-use quorate_wire::protobuf::{Value, fields, number_in, put_bytes, put_message, put_number, put_varint, take_varint};
+use quorate_wire::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
+use quorate_wire::protobuf::{Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint};
 
 use crate::codec::grpc;
 use crate::codec::records::{Header, put_event};
@@ -53,11 +54,15 @@ impl Session {
 
     pub(crate) fn on_watch_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
         // The last field of a oneof wins.
-        let variant = fields(message).filter(|(number, _)| (1..=3).contains(number)).last();
+        let variant = fields(message)
+            .filter(|(number, _)| (etcd::WatchRequest::CREATE..=etcd::WatchRequest::PROGRESS).contains(number))
+            .last();
         match variant {
-            Some((1, create)) => self.create_watch(door, cx, stream, parse_create(create.bytes())),
-            Some((2, cancel)) => {
-                let id = number_in(cancel.bytes(), 1) as i64;
+            Some((etcd::WatchRequest::CREATE, create)) => {
+                self.create_watch(door, cx, stream, parse_create(create.bytes()))
+            }
+            Some((etcd::WatchRequest::CANCEL, cancel)) => {
+                let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
                 let watches = &mut self.conn().watches;
                 if let Some(number) = watches.ids.remove(&(stream, id)) {
                     self.drop_watch(number);
@@ -200,8 +205,8 @@ impl Session {
             let compact_revision = body.first_chunk::<8>().map_or(0, |word| u64::from_le_bytes(*word));
             return self.send_message(cx, watch.stream, |out| {
                 put_response(out, &header, 0, watch.id, |out| {
-                    put_number(out, field::CANCELED, 1);
-                    put_number(out, field::COMPACT_REVISION, compact_revision);
+                    put_number(out, WatchResponse::CANCELED, 1);
+                    put_number(out, WatchResponse::COMPACT_REVISION, compact_revision);
                 });
             });
         }
@@ -210,9 +215,9 @@ impl Session {
                 Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
                     self.send_message(cx, stream, |out| {
                         put_response(out, &header, revision, id, |out| {
-                            put_number(out, field::CREATED, u64::from(created));
-                            put_number(out, field::CANCELED, 1);
-                            put_bytes(out, field::REASON, reason.as_bytes());
+                            put_number(out, WatchResponse::CREATED, u64::from(created));
+                            put_number(out, WatchResponse::CANCELED, 1);
+                            put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
                         });
                     })
                 }
@@ -269,12 +274,11 @@ impl Session {
                     while let Some(event) = rest.next_if(|event| {
                         !fragment || out.len() == start || out.len() - start + event.len() < FRAGMENT_SIZE_MAX
                     }) {
-                        out.push(field::EVENTS << 3 | 2);
-                        put_varint(out, event.len() as u64);
+                        put_prefix(out, WatchResponse::EVENTS, event.len());
                         out.extend_from_slice(event);
                     }
                     let has_more = rest.peek().is_some();
-                    put_number(out, field::FRAGMENT, u64::from(has_more));
+                    put_number(out, WatchResponse::FRAGMENT, u64::from(has_more));
                 });
             });
         }
@@ -294,17 +298,8 @@ struct CreateRequest<'a> {
 /// Appends a `WatchResponse`: the header, the id, and the fields that `write` appends.
 fn put_response(out: &mut Vec<u8>, header: &Header, revision: u64, id: i64, write: impl FnOnce(&mut Vec<u8>)) {
     header.put(out, revision);
-    put_number(out, 2, id as u64);
+    put_number(out, WatchResponse::WATCH_ID, id as u64);
     write(out);
-}
-
-mod field {
-    pub const CREATED: u8 = 3;
-    pub const CANCELED: u8 = 4;
-    pub const COMPACT_REVISION: u8 = 5;
-    pub const REASON: u8 = 6;
-    pub const FRAGMENT: u8 = 7;
-    pub const EVENTS: u8 = 11;
 }
 
 fn parse_create(message: &[u8]) -> CreateRequest<'_> {
@@ -312,19 +307,19 @@ fn parse_create(message: &[u8]) -> CreateRequest<'_> {
     for (number, value) in fields(message) {
         let is_set = value.number() != 0;
         match (number, value) {
-            (1, _) => create.key = value.bytes(),
-            (2, _) => create.end = value.bytes(),
-            (3, _) => create.start_revision = value.number() as i64,
-            (4, _) => create.watch.progress_notify = is_set,
-            (5, Value::Bytes(mut packed)) => {
+            (WatchCreateRequest::KEY, _) => create.key = value.bytes(),
+            (WatchCreateRequest::RANGE_END, _) => create.end = value.bytes(),
+            (WatchCreateRequest::START_REVISION, _) => create.start_revision = value.number() as i64,
+            (WatchCreateRequest::PROGRESS_NOTIFY, _) => create.watch.progress_notify = is_set,
+            (WatchCreateRequest::FILTERS, Value::Bytes(mut packed)) => {
                 while let Some(filter) = take_varint(&mut packed) {
                     create.watch.add_filter(filter);
                 }
             }
-            (5, _) => create.watch.add_filter(value.number()),
-            (6, _) => create.prev_kv = is_set,
-            (7, _) => create.watch.id = value.number() as i64,
-            (8, _) => create.watch.fragment = is_set,
+            (WatchCreateRequest::FILTERS, _) => create.watch.add_filter(value.number()),
+            (WatchCreateRequest::PREV_KV, _) => create.prev_kv = is_set,
+            (WatchCreateRequest::WATCH_ID, _) => create.watch.id = value.number() as i64,
+            (WatchCreateRequest::FRAGMENT, _) => create.watch.fragment = is_set,
             _ => {}
         }
     }
@@ -367,7 +362,9 @@ impl Watcher for Session {
         }
         let (stream, id) = (watch.stream, watch.id);
         self.send_message(cx, stream, |out| {
-            put_response(out, &header, current_revision.unwrap_or(0), id, |out| put_number(out, field::CREATED, 1));
+            put_response(out, &header, current_revision.unwrap_or(0), id, |out| {
+                put_number(out, WatchResponse::CREATED, 1)
+            });
         });
     }
 
@@ -390,7 +387,7 @@ impl Watcher for Session {
             let mut rest = group.bytes;
             while let Some((event, prev_kv)) = Record::decode_event(&mut rest) {
                 if watch.accepts(event.is_deletion()) {
-                    put_message(&mut buffered, 1, |out| {
+                    put_message(&mut buffered, WatchResponse::EVENTS, |out| {
                         put_event(out, &event, prev_kv.as_ref());
                     });
                 }

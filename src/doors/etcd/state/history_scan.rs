@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_bolt::records::{self, KeyValue};
+use quorate_bolt::records::{self, Pair, Stored};
 use quorate_bolt::{HashKv, LayoutPlanner, Writer};
 use quorate_door::Cx;
 use quorate_realms::kv::ops::Permission;
 use quorate_realms::kv::{HistoryCursor, ReadView};
+use quorate_wire::etcd::{self, Lease, Role, User, UserAddOptions};
 
 use crate::codec::cluster;
 use crate::codec::grpc::Rejection;
@@ -35,8 +36,8 @@ pub enum HistoryPass {
 
 /// The bbolt buckets that a snapshot contains before and after the key bucket.
 pub struct SnapshotExport {
-    pub leading_buckets: Vec<(&'static str, Vec<KeyValue>)>,
-    pub trailing_buckets: Vec<(&'static str, Vec<KeyValue>)>,
+    pub leading_buckets: Vec<(&'static str, Vec<Pair>)>,
+    pub trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
     /// Whether the writer has reached the key bucket.
     pub has_started: bool,
     pub storage_version: String,
@@ -79,8 +80,8 @@ impl SnapshotExport {
         let auth = view.auth().unwrap_or_default();
         let settings = records::Auth { enabled: auth.is_enabled(), revision: auth.revision() };
         let users = auth.users().map(|(name, password, roles)| {
-            let roles = roles.iter().map(Vec::as_slice).collect();
-            records::User { name, password, roles, no_password: Some(password.is_empty()) }.encode()
+            let options = Some(UserAddOptions { no_password: password.is_empty() });
+            User { name: name.into(), password: password.into(), roles: roles.into(), options }.to_entry()
         });
         let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
         let cluster_view = cx.cluster_view();
@@ -93,8 +94,8 @@ impl SnapshotExport {
             storage_version: storage_version(view),
         };
         let versions = records::Cluster { version: storage_version(view), downgrade: None };
-        let mut leases: Vec<KeyValue> =
-            view.all_leases().map(|(id, ttl)| records::Lease { id, ttl, remaining_ttl: 0 }.encode()).collect();
+        let mut leases: Vec<Pair> =
+            view.all_leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
         leases.sort();
         let mut members = cluster::members_bucket(cluster_view);
         members.sort();
@@ -118,11 +119,11 @@ impl SnapshotExport {
     }
 }
 
-fn encode_role(name: &[u8], permissions: &[Permission]) -> KeyValue {
-    let permissions = permissions.iter().map(|permission| records::Permission {
-        kind: u64::from(permission.kind),
-        key: &permission.key,
-        range_end: &permission.end,
+fn encode_role(name: &[u8], permissions: &[Permission]) -> Pair {
+    let permissions = permissions.iter().map(|permission| etcd::Permission {
+        perm_type: permission.kind.into(),
+        key: permission.key.clone(),
+        range_end: permission.end.clone(),
     });
-    records::Role { name, permissions: permissions.collect() }.encode()
+    Role { name: name.into(), permissions: permissions.collect() }.to_entry()
 }

@@ -6,6 +6,7 @@ use quorate_base::Nanos;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_realms::kv::ops::{RangeParams, Record, flag};
 use quorate_realms::kv::{ReadView, continuation_key, remaining_range};
+use quorate_wire::etcd::RangeResponse;
 use quorate_wire::protobuf::put_number;
 
 use crate::codec::grpc::Rejection;
@@ -196,7 +197,7 @@ impl RangeScan {
 
     /// Appends the fields that follow the records.
     pub fn put_tail(&self, out: &mut Vec<u8>) {
-        put_number(out, 3, u64::from(self.has_more && !self.options.is_count_only()));
-        put_number(out, 4, self.count);
+        put_number(out, RangeResponse::MORE, u64::from(self.has_more && !self.options.is_count_only()));
+        put_number(out, RangeResponse::COUNT, self.count);
     }
 }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_base::Nanos;
+use quorate_wire::etcd::FilterType;
 
 /// The watches of one connection.
 #[derive(Debug, Default)]
@@ -56,10 +57,10 @@ impl WatchTable {
 
 impl WatchState {
     pub fn add_filter(&mut self, filter: u64) {
-        match filter {
-            0 => self.no_puts = true,
-            1 => self.no_deletions = true,
-            _ => {}
+        match FilterType::try_from(filter as i32) {
+            Ok(FilterType::NoPut) => self.no_puts = true,
+            Ok(FilterType::NoDelete) => self.no_deletions = true,
+            Err(_) => {}
         }
     }
 

@@ -16,7 +16,7 @@ use crate::world::World;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-fn number(field: u8, value: u64) -> Vec<u8> {
+fn number(field: u64, value: u64) -> Vec<u8> {
     let mut message = Vec::new();
     put_number(&mut message, field, value);
     message

@@ -6,9 +6,10 @@ use quorate_doors::etcd::methods::METHODS;
 use quorate_doors::zk;
 use quorate_protocol::ops::{Op, Put, Write};
 use quorate_protocol::wire::{HEADER_BYTES, RequestKind, put_frame};
+use quorate_wire::etcd::PutRequest;
 use quorate_wire::gzip::{Compressor, GzipStream};
 use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::put_field;
+use quorate_wire::protobuf::put_fields;
 use quorate_wire::{hpack, tar};
 use ring::digest::{SHA256, digest};
 
@@ -120,8 +121,7 @@ pub fn large_write(protocol: Protocol, sequence: u32, size: usize) -> Vec<u8> {
         Protocol::Zk => zk::wire::write_frame(&mut out, |out| zk_create(&key, value.as_bytes(), out)),
         Protocol::Etcd | Protocol::Http2 => {
             out.extend(METHODS.iter().position(|(.., name)| *name == "Put").map(|index| index as u8));
-            put_field(&mut out, 1, key.as_bytes());
-            put_field(&mut out, 2, value.as_bytes());
+            put_fields(&mut out, &PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() });
             out = grpc_frames(sequence, b"", &out);
         }
         Protocol::Gateway | Protocol::Dns => {}

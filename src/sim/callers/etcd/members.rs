@@ -2,7 +2,7 @@
 
 use quorate_base::{NodeId, Rng};
 use quorate_doors::etcd::member_id;
-use quorate_wire::protobuf::{put_bytes, put_number};
+use quorate_wire::etcd::{MemberId, MemberUpdateRequest, MoveLeaderRequest, rpc};
 
 use crate::machine::CLUSTER;
 use crate::net::address;
@@ -10,24 +10,15 @@ use crate::net::address;
 /// Generates a random gRPC path and request. Some requests refer to members that do not exist.
 pub fn random_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let node = NodeId(rng.between(1, 4) as u8);
-    let mut message = Vec::new();
-    let mut put_member = |node: NodeId| put_number(&mut message, 1, member_id(CLUSTER.0 as u64, node.0));
-    let path = match rng.below(4) {
-        0 | 1 => {
-            put_member(node);
-            "/etcdserverpb.Maintenance/MoveLeader"
-        }
+    let id = |node: NodeId| member_id(CLUSTER.0 as u64, node.0);
+    match rng.below(4) {
+        0 | 1 => rpc::MOVE_LEADER.encode(&MoveLeaderRequest { target_id: id(node) }),
         2 => {
-            put_member(node);
-            put_bytes(&mut message, 2, format!("http://{}", address(node)).as_bytes());
-            "/etcdserverpb.Cluster/MemberUpdate"
+            let peer_urls = vec![format!("http://{}", address(node))];
+            rpc::MEMBER_UPDATE.encode(&MemberUpdateRequest { id: id(node), peer_urls })
         }
-        _ => {
-            put_member(NodeId(99));
-            "/etcdserverpb.Cluster/MemberRemove"
-        }
-    };
-    (path, message)
+        _ => rpc::MEMBER_REMOVE.encode(&MemberId { id: id(NodeId(99)) }),
+    }
 }
 
 /// Whether `code` is a gRPC status with which a membership call may succeed or be rejected.

@@ -2,9 +2,9 @@
 
 use quorate_realms::kv::model::{Model, ModelRecord};
 use quorate_realms::kv::ops;
-use quorate_wire::protobuf::{bytes_field, fields, number_in, put_bytes, put_message, put_number};
+use quorate_wire::etcd::{EventType, FilterType, WatchCreateRequest, WatchRequest, WatchResponse};
 
-use super::codec::{decode_record, revision};
+use super::codec::to_record;
 use crate::callers::oracle::{ModelOracle, Verdict, abbreviate};
 
 #[derive(Clone, Debug)]
@@ -54,19 +54,18 @@ impl Watch {
     }
 
     /// The `WatchRequest` that starts or resumes this watch.
-    pub fn request(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        put_message(&mut out, 1, |out| {
-            put_bytes(out, 1, &self.key);
-            put_bytes(out, 2, &self.end);
-            put_number(out, 3, self.resume_revision);
-            if self.no_puts || self.no_deletions {
-                put_bytes(out, 5, &[u8::from(self.no_deletions)]);
-            }
-            put_number(out, 6, u64::from(self.prev_kv));
-            put_number(out, 8, u64::from(self.allows_fragments));
-        });
-        out
+    pub fn request(&self) -> WatchRequest {
+        let filter = self.no_puts.then_some(FilterType::NoPut).or(self.no_deletions.then_some(FilterType::NoDelete));
+        let create = WatchCreateRequest {
+            key: self.key.clone(),
+            range_end: self.end.clone(),
+            start_revision: self.resume_revision,
+            filters: Vec::from_iter(filter.map(i32::from)),
+            prev_kv: self.prev_kv,
+            fragment: self.allows_fragments,
+            ..WatchCreateRequest::default()
+        };
+        WatchRequest { create: Some(create), ..WatchRequest::default() }
     }
 
     pub fn on_created(&mut self, oracle: &ModelOracle, revision: u64) {
@@ -91,11 +90,10 @@ impl Watch {
 
     /// Invariant 30: a watch receives every change once and in order, and no revision is split unless it allows fragments.
     /// Returns the number of events.
-    pub fn on_events(&mut self, oracle: &ModelOracle, response: &[u8]) -> Verdict<u64> {
+    pub fn on_events(&mut self, oracle: &ModelOracle, response: WatchResponse) -> Verdict<u64> {
         let (model, mut count, mut last_revision) = (&oracle.model, 0, 0);
-        for (_, event) in fields(response).filter(|(number, _)| *number == 11) {
-            let event = event.bytes();
-            let received = decode_record(bytes_field(event, 2));
+        for event in response.events {
+            let received = to_record(event.kv.unwrap_or_default());
             let expected = loop {
                 let change = model.changes.get(self.next_change);
                 self.next_change += 1;
@@ -104,7 +102,7 @@ impl Watch {
                 }
             };
             if expected.is_none_or(|change| **change != received)
-                || (number_in(event, 1) != 0) != (received.version == 0)
+                || (event.kind == EventType::Delete as i32) != (received.version == 0)
             {
                 return Err(format!(
                     "30: a watch received {} instead of {}",
@@ -112,8 +110,7 @@ impl Watch {
                     abbreviate(&expected)
                 ));
             }
-            let prev_kv =
-                fields(event).find(|(number, _)| *number == 3).map(|(_, prev_kv)| decode_record(prev_kv.bytes()));
+            let prev_kv = event.prev_kv.map(to_record);
             let expected_prev = model
                 .get_at(&received.key, received.mod_revision - 1)
                 .filter(|expected_prev| self.prev_kv && expected_prev.version > 0);
@@ -129,8 +126,8 @@ impl Watch {
             }
             (count, last_revision) = (count + 1, received.mod_revision);
         }
-        let header_revision = revision(response);
-        if number_in(response, 7) != 0 {
+        let header_revision = response.header.unwrap_or_default().revision;
+        if response.fragment {
             return if self.allows_fragments { Ok(count) } else { Err("30: an unrequested fragment".into()) };
         }
         if last_revision > 0 {

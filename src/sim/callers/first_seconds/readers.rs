@@ -7,7 +7,8 @@ use quorate_pipeline::apply::Apply;
 use quorate_realms::catalog::QUERY_STATE;
 use quorate_realms::kv::ops::{Query, Range};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{bytes_field, number_in, put_bytes, put_number};
+use quorate_wire::etcd::{RangeRequest, RangeResponse, rpc};
+use quorate_wire::protobuf::Message;
 use quorate_wire::response::take_response;
 use serde_json::Value;
 
@@ -107,12 +108,11 @@ impl Reader {
                 wire::put_frame(&mut out, RequestKind::ReadLocal as u8, 1, &query().encode());
             }
             Door::Etcd => {
-                put_bytes(&mut message, 1, RANGE_START);
-                put_bytes(&mut message, 2, RANGE_END);
-                put_number(&mut message, 7, 1); // serializable
-                put_number(&mut message, 9, 1); // count_only
+                let (key, range_end) = (RANGE_START.into(), RANGE_END.into());
+                let request =
+                    RangeRequest { key, range_end, serializable: true, count_only: true, ..RangeRequest::default() };
                 out = self.grpc.connect();
-                self.grpc.call(&mut out, "/etcdserverpb.KV/Range", &message);
+                self.grpc.call(&mut out, rpc::RANGE.path, &request.encode_to_vec());
             }
             Door::Consul => out = format!("GET /v1/kv/{CONSUL_KEY}?stale HTTP/1.1\r\nHost: consul\r\n\r\n").into(),
             Door::Dns => {
@@ -156,7 +156,8 @@ impl Reader {
         let mut events = self.grpc.receive(bytes, &mut Vec::new()).ok()?.into_iter();
         let message =
             events.find_map(|event| if let GrpcEvent::Message(_, message) = event { Some(message) } else { None })?;
-        let (revision, count) = (number_in(bytes_field(&message, 1), 3), number_in(&message, 4));
+        let RangeResponse { header, count, .. } = RangeResponse::decode(&message[..]).ok()?;
+        let revision = header.unwrap_or_default().revision;
         let model = &shared.oracle.model;
         if revision > model.revision || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64 {
             return Some(Err(format!(

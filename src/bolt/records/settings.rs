@@ -1,41 +1,46 @@
-//! The small buckets: leases, the progress of log and compaction, alarms, members and versions.
+//! The buckets that do not hold protobuf messages: `auth`, `meta`, `cluster`, `members` and `members_removed`.
 
-use quorate_wire::protobuf::{fields, put_number};
 use serde::{Deserialize, Serialize};
 
-use super::{KeyValue, Revision, decode_string, decode_u64, ensure_valid};
+use super::{Pair, Revision};
+use crate::InvalidRecord;
 
-/// A lease, stored as etcd's `leasepb.Lease`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lease {
-    pub id: u64,
-    /// The granted TTL, in seconds.
-    pub ttl: u64,
-    /// The remaining seconds at etcd's last lease checkpoint, or 0 if there was no checkpoint.
-    pub remaining_ttl: u64,
+fn decode_u64(bytes: &[u8]) -> Result<u64, InvalidRecord> {
+    bytes.try_into().map(u64::from_be_bytes).map_err(|_| InvalidRecord::Malformed("number"))
 }
 
-impl Lease {
-    pub fn decode(_id: &[u8], value: &[u8]) -> Result<Lease, String> {
-        let mut lease = Lease::default();
-        let mut reader = fields(value);
-        for (field, value) in reader.by_ref() {
-            match field {
-                1 => lease.id = value.number(),
-                2 => lease.ttl = value.number(),
-                3 => lease.remaining_ttl = value.number(),
-                _ => {}
-            }
+fn decode_string(bytes: &[u8]) -> Result<String, InvalidRecord> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| InvalidRecord::Malformed("UTF-8 string"))
+}
+
+const ENABLED_KEY: &[u8] = b"authEnabled";
+const REVISION_KEY: &[u8] = b"authRevision";
+
+/// The contents of the bucket `auth`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Auth {
+    pub enabled: bool,
+    /// The auth revision. It starts at 1 and increases with each change of a user or role.
+    pub revision: u64,
+}
+
+impl Auth {
+    /// Reads one entry of the bucket. Ignores unknown keys.
+    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidRecord> {
+        match key {
+            ENABLED_KEY => self.enabled = value == [1],
+            REVISION_KEY => self.revision = decode_u64(value)?,
+            _ => {}
         }
-        ensure_valid(&reader, "Lease").map(|()| lease)
+        Ok(())
     }
 
-    pub fn encode(&self) -> KeyValue {
-        let mut out = Vec::new();
-        put_number(&mut out, 1, self.id);
-        put_number(&mut out, 2, self.ttl);
-        put_number(&mut out, 3, self.remaining_ttl);
-        (self.id.to_be_bytes().to_vec(), out)
+    pub fn encode(&self) -> Vec<Pair> {
+        let mut entries = vec![(REVISION_KEY.to_vec(), self.revision.to_be_bytes().to_vec())];
+        if self.enabled {
+            entries.insert(0, (ENABLED_KEY.to_vec(), vec![1]));
+        }
+        entries
     }
 }
 
@@ -63,7 +68,7 @@ pub struct Meta {
 
 impl Meta {
     /// Reads one entry of the bucket. Ignores unknown keys.
-    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidRecord> {
         match key {
             CONF_STATE => self.conf_state = Some(value.to_vec()),
             CONSISTENT_INDEX => self.consistent_index = decode_u64(value)?,
@@ -81,7 +86,7 @@ impl Meta {
         self.finished_compact.max(self.scheduled_compact)
     }
 
-    pub fn encode(&self) -> Vec<KeyValue> {
+    pub fn encode(&self) -> Vec<Pair> {
         let revision = |main: u64| Revision { main, sub: 0 }.encode().to_vec();
         let index = |number: u64| (number != 0).then(|| number.to_be_bytes().to_vec());
         let version = (!self.storage_version.is_empty()).then(|| self.storage_version.as_bytes().to_vec());
@@ -94,36 +99,6 @@ impl Meta {
             (TERM, index(self.term)),
         ];
         entries.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
-    }
-}
-
-/// An active alarm, stored as etcd's `etcdserverpb.AlarmMember`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Alarm {
-    pub member: u64,
-    /// The alarm type: 1 for NOSPACE, 2 for CORRUPT.
-    pub kind: u64,
-}
-
-impl Alarm {
-    pub fn decode(key: &[u8], _value: &[u8]) -> Result<Alarm, String> {
-        let mut alarm = Alarm::default();
-        let mut reader = fields(key);
-        for (field, value) in reader.by_ref() {
-            match field {
-                1 => alarm.member = value.number(),
-                2 => alarm.kind = value.number(),
-                _ => {}
-            }
-        }
-        if reader.is_valid() { Ok(alarm) } else { Err("it is not an AlarmMember".to_owned()) }
-    }
-
-    pub fn encode(&self) -> KeyValue {
-        let mut out = Vec::new();
-        put_number(&mut out, 1, self.member);
-        put_number(&mut out, 2, self.kind);
-        (out, Vec::new())
     }
 }
 
@@ -141,7 +116,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Reads one entry of the bucket. Ignores unknown keys.
-    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidRecord> {
         match key {
             CLUSTER_VERSION => self.version = decode_string(value)?,
             DOWNGRADE => self.downgrade = Some(value.to_vec()),
@@ -150,7 +125,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub fn encode(&self) -> Vec<KeyValue> {
+    pub fn encode(&self) -> Vec<Pair> {
         let version = (!self.version.is_empty()).then(|| self.version.as_bytes().to_vec());
         let entries = [(CLUSTER_VERSION, version), (DOWNGRADE, self.downgrade.clone())];
         entries.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
@@ -173,22 +148,22 @@ pub struct Member {
 }
 
 impl Member {
-    pub fn decode(_id: &[u8], value: &[u8]) -> Result<Member, String> {
-        serde_json::from_slice(value).map_err(|error| format!("its value is not a member: {error}"))
+    pub fn decode(_id: &[u8], value: &[u8]) -> Result<Member, InvalidRecord> {
+        Ok(serde_json::from_slice(value)?)
     }
 
-    pub fn encode(&self) -> KeyValue {
+    pub fn encode(&self) -> Pair {
         let value = serde_json::to_vec(self).expect("strings and numbers are JSON");
         (format!("{:x}", self.id).into_bytes(), value)
     }
 }
 
 /// Decodes an entry of the bucket `members_removed`, which holds the ids of members that must not rejoin.
-pub fn decode_removed(key: &[u8], _value: &[u8]) -> Result<u64, String> {
+pub fn decode_removed(key: &[u8], _value: &[u8]) -> Result<u64, InvalidRecord> {
     let id = std::str::from_utf8(key).ok().and_then(|key| u64::from_str_radix(key, 16).ok());
-    id.ok_or_else(|| "it is not a member id".to_owned())
+    id.ok_or(InvalidRecord::Malformed("member id"))
 }
 
-pub fn encode_removed(id: u64) -> KeyValue {
+pub fn encode_removed(id: u64) -> Pair {
     (format!("{id:x}").into_bytes(), b"removed".to_vec())
 }

@@ -1,0 +1,244 @@
+//! Declares protocol buffer messages, and checks untrusted input against their schemas.
+//!
+//! One declaration in `messages!` yields a prost struct, a [`Schema`] for the JSON mapping, and optional constants with the field
+//! numbers. Hot code uses those constants with [`crate::protobuf`], because prost allocates for each field that it decodes.
+
+use std::ops::RangeInclusive;
+
+use crate::protobuf::{Message, Value, fields, put_field, put_number_always};
+
+/// The fields of a message.
+#[derive(Debug)]
+pub struct Schema {
+    pub fields: &'static [Field],
+    /// The field numbers that form a oneof, or `0..=0` if there is none.
+    pub oneof: RangeInclusive<u64>,
+}
+
+#[derive(Debug)]
+pub struct Field {
+    pub number: u64,
+    /// The name in the `.proto` file, which JSON uses.
+    pub name: &'static str,
+    pub kind: Kind,
+    pub repeated: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    Signed,
+    Unsigned,
+    Bool,
+    Text,
+    Bytes,
+    /// The names of the values, indexed by number.
+    Enum(&'static [&'static str]),
+    Message(fn() -> &'static Schema),
+}
+
+pub trait HasSchema: Message + Default {
+    fn schema() -> &'static Schema;
+}
+
+/// The reason why a message is rejected. The first two texts are those of Go's protobuf library.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidMessage {
+    // Go varies the kind of space after the colon between builds.
+    #[error("proto: cannot parse invalid wire-format data")]
+    WireFormat,
+    #[error("string field contains invalid UTF-8")]
+    Utf8,
+    #[error("the message has more than {FIELDS_MAX} fields")]
+    TooManyFields,
+}
+
+/// The maximum number of fields that [`decode_untrusted`] passes to prost, including nested and repeated ones.
+const FIELDS_MAX: usize = 1000;
+
+impl Schema {
+    fn kind_of(&self, number: u64) -> Option<Kind> {
+        self.fields.iter().find(|field| field.number == number).map(|field| field.kind)
+    }
+
+    /// Checks that a message is well-formed, without allocating. The schema must not be recursive.
+    pub fn validate(&self, message: &[u8]) -> Result<(), InvalidMessage> {
+        let mut reader = fields(message);
+        for (number, value) in &mut reader {
+            match (self.kind_of(number), value) {
+                (Some(Kind::Text), Value::Bytes(text)) if str::from_utf8(text).is_err() => {
+                    return Err(InvalidMessage::Utf8);
+                }
+                (Some(Kind::Message(schema)), Value::Bytes(inner)) => schema().validate(inner)?,
+                _ => {}
+            }
+        }
+        if reader.is_valid() { Ok(()) } else { Err(InvalidMessage::WireFormat) }
+    }
+
+    /// Copies the fields that have a known number and the expected wire type. Each takes one unit of `budget`.
+    fn known_fields(&self, message: &[u8], budget: &mut usize) -> Result<Vec<u8>, InvalidMessage> {
+        let (mut reader, mut out) = (fields(message), Vec::new());
+        for (number, value) in &mut reader {
+            let Some(kind) = self.kind_of(number) else { continue };
+            *budget = budget.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
+            match (kind, value) {
+                (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => put_field(&mut out, number, bytes),
+                (Kind::Message(schema), Value::Bytes(inner)) => {
+                    put_field(&mut out, number, &schema().known_fields(inner, budget)?);
+                }
+                (Kind::Signed | Kind::Unsigned | Kind::Bool | Kind::Enum(_), Value::Varint(value)) => {
+                    put_number_always(&mut out, number, value);
+                }
+                _ => {}
+            }
+        }
+        if reader.is_valid() { Ok(out) } else { Err(InvalidMessage::WireFormat) }
+    }
+}
+
+/// Decodes a client's request. The schema must not be recursive or have repeated numbers.
+///
+/// An empty element of a repeated field takes two bytes on the wire and at least 24 in memory, so this function limits the number
+/// of fields before prost sees them. Like Go, and unlike prost, it ignores a field with the wrong wire type.
+pub fn decode_untrusted<M: HasSchema>(message: &[u8]) -> Result<M, InvalidMessage> {
+    let mut budget = FIELDS_MAX;
+    let known_fields = M::schema().known_fields(message, &mut budget)?;
+    // The copy is well-formed, so only a string can be invalid.
+    M::decode(&known_fields[..]).map_err(|_| InvalidMessage::Utf8)
+}
+
+/// Declares enums. The values must be numbered from 0 without gaps. Each is followed by its name in the `.proto` file.
+macro_rules! enums {
+    ($($Name:ident { $($Value:ident = $number:tt $name:literal),* $(,)? })*) => {$(
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+        #[repr(i32)]
+        pub enum $Name { $($Value = $number),* }
+
+        impl $Name {
+            pub const NAMES: &[&str] = &[$($name),*];
+        }
+    )*};
+}
+
+/// Declares messages. A field has the form `name: TYPE = NUMBER`.
+///
+/// - A string after the name gives the name in the `.proto` file, if that differs.
+/// - `as NAME` after the number declares an associated constant with that number.
+/// - `TYPE` is a scalar type of protobuf, the name of a message, `(enum NAME)`, `(optional TYPE)`, or `[TYPE]` for a repeated
+///   field. `as_u64` is an `int64` that the struct holds in a `u64`, such as a revision or a lease id.
+/// - `oneof(FIRST, LAST)` after the name of the message marks these field numbers as a oneof. The struct has an `Option` for each.
+macro_rules! messages {
+    ($(
+        $(#[$attribute:meta])*
+        $Name:ident $(oneof($first:tt, $last:tt))? {
+            $($field:ident $($proto_name:literal)?: $kind:tt = $number:tt $(as $CONSTANT:ident)?),* $(,)?
+        }
+    )*) => {$(
+        $crate::schema::message_struct!([$(#[$attribute])* $Name] {} $($field $number $kind)*);
+
+        impl $Name {
+            $($(pub const $CONSTANT: u64 = $number;)?)*
+        }
+
+        impl $crate::schema::HasSchema for $Name {
+            fn schema() -> &'static $crate::schema::Schema {
+                static SCHEMA: $crate::schema::Schema = $crate::schema::Schema {
+                    fields: &[$($crate::schema::Field {
+                        number: $number,
+                        name: [$($proto_name,)? stringify!($field)][0],
+                        kind: $crate::schema::messages!(@kind $kind),
+                        repeated: $crate::schema::messages!(@repeated $kind),
+                    }),*],
+                    oneof: $crate::schema::messages!(@oneof $($first $last)?),
+                };
+                &SCHEMA
+            }
+        }
+    )*};
+    (@oneof) => { 0..=0 };
+    (@oneof $first:tt $last:tt) => { $first..=$last };
+    (@repeated [$kind:tt]) => { true };
+    (@repeated $kind:tt) => { false };
+    (@kind [$kind:tt]) => { $crate::schema::messages!(@kind $kind) };
+    (@kind (optional $kind:tt)) => { $crate::schema::messages!(@kind $kind) };
+    (@kind (enum $Enum:ident)) => { $crate::schema::Kind::Enum($Enum::NAMES) };
+    (@kind int64) => { $crate::schema::Kind::Signed };
+    (@kind as_u64) => { $crate::schema::Kind::Signed };
+    (@kind uint64) => { $crate::schema::Kind::Unsigned };
+    // JSON shows a uint32 as an unquoted number, exactly like an enum value without a name.
+    (@kind uint32) => { $crate::schema::Kind::Enum(&[]) };
+    (@kind bool) => { $crate::schema::Kind::Bool };
+    (@kind string) => { $crate::schema::Kind::Text };
+    (@kind bytes) => { $crate::schema::Kind::Bytes };
+    (@kind $Message:ident) => { $crate::schema::Kind::Message(<$Message as $crate::schema::HasSchema>::schema) };
+}
+
+/// Builds the struct for `messages!`. A macro cannot expand to a single field, so each step adds one field to those in the braces.
+macro_rules! message_struct {
+    ([$(#[$attribute:meta])* $Name:ident] { $($done:tt)* }) => {
+        $(#[$attribute])*
+        #[derive(Clone, Debug, PartialEq, Eq, prost::Message)]
+        #[prost(skip_debug)]
+        pub struct $Name { $($done)* }
+    };
+    ($head:tt $done:tt $field:ident $number:tt $kind:tt $($rest:tt)*) => {
+        $crate::schema::message_struct!(@type $kind ($head $done $field $number $($rest)*));
+    };
+    (@type int64 $state:tt) => { $crate::schema::message_struct!(@add (int64) (i64) $state); };
+    (@type as_u64 $state:tt) => { $crate::schema::message_struct!(@add (uint64) (u64) $state); };
+    (@type uint64 $state:tt) => { $crate::schema::message_struct!(@add (uint64) (u64) $state); };
+    (@type uint32 $state:tt) => { $crate::schema::message_struct!(@add (uint32) (u32) $state); };
+    (@type bool $state:tt) => { $crate::schema::message_struct!(@add (bool) (bool) $state); };
+    (@type string $state:tt) => { $crate::schema::message_struct!(@add (string) (String) $state); };
+    (@type bytes $state:tt) => { $crate::schema::message_struct!(@add (bytes = "vec") (Vec<u8>) $state); };
+    (@type (enum $Enum:ident) $state:tt) => { $crate::schema::message_struct!(@add (enumeration($Enum)) (i32) $state); };
+    (@type (optional as_u64) $state:tt) => { $crate::schema::message_struct!(@add (uint64, optional) (Option<u64>) $state); };
+    (@type (optional bytes) $state:tt) => {
+        $crate::schema::message_struct!(@add (bytes = "vec", optional) (Option<Vec<u8>>) $state);
+    };
+    (@type [string] $state:tt) => { $crate::schema::message_struct!(@add (string, repeated) (Vec<String>) $state); };
+    (@type [bytes] $state:tt) => { $crate::schema::message_struct!(@add (bytes = "vec", repeated) (Vec<Vec<u8>>) $state); };
+    (@type [(enum $Enum:ident)] $state:tt) => {
+        $crate::schema::message_struct!(@add (enumeration($Enum), repeated) (Vec<i32>) $state);
+    };
+    (@type [$Message:ident] $state:tt) => { $crate::schema::message_struct!(@add (message, repeated) (Vec<$Message>) $state); };
+    (@type $Message:ident $state:tt) => { $crate::schema::message_struct!(@add (message, optional) (Option<$Message>) $state); };
+    (@add ($($options:tt)*) ($($Type:tt)*) ($head:tt { $($done:tt)* } $field:ident $number:tt $($rest:tt)*)) => {
+        $crate::schema::message_struct!(
+            $head { $($done)* #[prost($($options)*, tag = $number)] pub $field: $($Type)*, } $($rest)*
+        );
+    };
+}
+
+pub(crate) use {enums, message_struct, messages};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcd::{AuthUserAddRequest, MemberAddRequest};
+
+    #[test]
+    fn malformed_messages_are_rejected() {
+        for (bytes, expected) in [
+            (&[0x0a, 1, b'x'][..], Ok(())),
+            (&[0x0a, 1, 0xff], Err(InvalidMessage::Utf8)),
+            (&[0x1a, 2, 0x0a, 5], Err(InvalidMessage::WireFormat)),
+            (&[0x3a, 2, 0x0a, 5], Ok(())),          // An unknown field is not validated.
+            (&[0x08, 1, 0x1a, 2, 0x0a, 0], Ok(())), // A field with the wrong wire type counts as unknown.
+            (&[0x0a], Err(InvalidMessage::WireFormat)),
+        ] {
+            assert_eq!(AuthUserAddRequest::schema().validate(bytes), expected, "{bytes:?}");
+            assert_eq!(decode_untrusted::<AuthUserAddRequest>(bytes).map(drop), expected, "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn the_number_of_decoded_fields_is_limited() {
+        let decode = |count| {
+            let request = MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false };
+            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec()).map(|request| request.peer_urls.len())
+        };
+        assert_eq!(decode(FIELDS_MAX), Ok(FIELDS_MAX));
+        assert_eq!(decode(FIELDS_MAX + 1), Err(InvalidMessage::TooManyFields));
+    }
+}
