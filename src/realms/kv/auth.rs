@@ -4,6 +4,7 @@
 //! `permissions`), so a revocation affects every later command in the log. A password change gives the user a new id, which
 //! invalidates the old tokens.
 
+mod changes;
 mod limits;
 mod lookups;
 
@@ -386,122 +387,18 @@ impl Kv {
             return Err(Status::UsersFrozen);
         }
         op.check_size(&self.auth, self.level)?;
-        let auth = &mut self.auth;
-        let is_enable = matches!(op, AuthOp::Enable { .. });
-        let scope = op.scope(auth);
-        let put_bytes = |out: &mut Vec<u8>, text: &[u8]| {
-            out.extend_from_slice(&(text.len() as u32).to_le_bytes());
-            out.extend_from_slice(text);
-        };
-        match op {
-            AuthOp::Enable { secret } if !auth.is_enabled() => {
-                let root = auth.users.get(ROOT).ok_or(Status::NoRootUser)?;
-                if !root.roles.iter().any(|role| role == ROOT) {
-                    return Err(Status::NoRootRole);
-                }
-                (auth.settings.enabled, auth.settings.secret) = (true, secret);
-            }
-            AuthOp::Disable if auth.is_enabled() => {
-                auth.settings.enabled = false;
-            }
-            AuthOp::Enable { .. } | AuthOp::Disable => return Ok(()),
-            AuthOp::UserAdd { name, .. } if name.is_empty() => return Err(Status::UserEmpty),
-            AuthOp::UserAdd { name, .. } if auth.users.contains_key(&name) => return Err(Status::UserExists),
-            AuthOp::UserAdd { name, hash } => auth.add_user(&name, &hash, Vec::new()),
-            AuthOp::UserDelete { name } => {
-                if auth.is_enabled() && name == ROOT {
-                    return Err(Status::BadAuth);
-                }
-                auth.users.remove(&name).ok_or(Status::UserNotFound)?;
-            }
-            AuthOp::UserChangePassword { name, hash } => {
-                let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
-                (user.id, user.hash) = (auth.settings.next_user_id, hash);
-                auth.settings.next_user_id += 1;
-            }
-            AuthOp::UserGrant { name, role } => {
-                let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
-                if role != ROOT && !auth.roles.contains_key(&role) {
-                    return Err(Status::RoleNotFound);
-                }
-                if user.roles.contains(&role) {
-                    return Ok(());
-                }
-                user.roles.push(role);
-                user.roles.sort();
-            }
-            AuthOp::UserRevoke { name, role } => {
-                if auth.is_enabled() && name == ROOT && role == ROOT {
-                    return Err(Status::BadAuth);
-                }
-                let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
-                let index = user.roles.iter().position(|existing| *existing == role).ok_or(Status::RoleNotGranted)?;
-                user.roles.remove(index);
-            }
-            AuthOp::UserGet { name } => {
-                let user = auth.users.get(&name).ok_or(Status::UserNotFound)?;
-                user.roles.iter().for_each(|role| put_bytes(out, role));
-                return Ok(());
-            }
-            AuthOp::UserList => {
-                auth.users.keys().for_each(|name| put_bytes(out, name));
-                return Ok(());
-            }
-            AuthOp::RoleAdd { name } if name.is_empty() => return Err(Status::RoleEmpty),
-            AuthOp::RoleAdd { name } if auth.roles.contains_key(&name) => return Err(Status::RoleExists),
-            AuthOp::RoleAdd { name } => drop(auth.roles.insert(name, Role::default())),
-            AuthOp::RoleDelete { name } => {
-                if auth.is_enabled() && name == ROOT {
-                    return Err(Status::BadAuth);
-                }
-                auth.roles.remove(&name).ok_or(Status::RoleNotFound)?;
-                auth.users.values_mut().for_each(|user| user.roles.retain(|role| *role != name));
-            }
-            AuthOp::RoleGrant { permission: None, .. } => return Err(Status::NoPermission),
-            AuthOp::RoleGrant { name, permission: Some(permission) } => {
-                let is_range = !matches!(permission.end[..], [] | [0]);
-                if permission.key.is_empty() || is_range && permission.end <= permission.key {
-                    return Err(Status::BadAuth);
-                }
-                let role = auth.roles.get_mut(&name).ok_or(Status::RoleNotFound)?;
-                let compare =
-                    |existing: &Permission| (&existing.key, &existing.end).cmp(&(&permission.key, &permission.end));
-                match role.permissions.binary_search_by(compare) {
-                    Ok(index) if role.permissions[index] == permission => return Ok(()),
-                    Ok(index) => role.permissions[index] = permission,
-                    Err(index) => role.permissions.insert(index, permission),
-                }
-            }
-            AuthOp::RoleRevoke { name, key, end } => {
-                let role = auth.roles.get_mut(&name).ok_or(Status::RoleNotFound)?;
-                let existing =
-                    role.permissions.iter().position(|existing| (&existing.key, &existing.end) == (&key, &end));
-                role.permissions.remove(existing.ok_or(Status::PermissionNotGranted)?);
-            }
-            AuthOp::RoleGet { name } => {
-                let root_role = Role { permissions: vec![Permission { key: vec![], end: vec![0], kind: 2 }] };
-                let role = if name == ROOT { Some(&root_role) } else { auth.roles.get(&name) };
-                for Permission { key, end, kind } in &role.ok_or(Status::RoleNotFound)?.permissions {
-                    out.push(*kind);
-                    put_bytes(out, key);
-                    put_bytes(out, end);
-                }
-                return Ok(());
-            }
-            AuthOp::RoleList => {
-                auth.roles.keys().for_each(|name| put_bytes(out, name));
-                return Ok(());
-            }
-            AuthOp::Status
-            | AuthOp::GetPasswordHash { .. }
-            | AuthOp::Login { .. }
-            | AuthOp::LookupUser { .. }
-            | AuthOp::ResolveToken { .. } => {
-                return auth.lookup(op, now, out);
-            }
+        if op.is_public() {
+            return self.auth.lookup(op, now, out);
         }
-        auth.settings.revision += u64::from(!is_enable);
-        self.store_auth_change(scope);
+        if !op.changes_users() {
+            return self.auth.list(&op, out);
+        }
+        // As in etcd, enabling authentication does not raise the revision.
+        let (scope, raises_revision) = (op.scope(&self.auth), !matches!(op, AuthOp::Enable { .. }));
+        if self.auth.apply_change(op)? {
+            self.auth.settings.revision += u64::from(raises_revision);
+            self.store_auth_change(scope);
+        }
         Ok(())
     }
 
