@@ -64,7 +64,7 @@ fn write_database(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
         }
     }
     file.extend(writer.finish().unwrap());
-    assert_eq!(file.len() as u64, layout.length(), "its length is known in advance");
+    assert_eq!(file.len() as u64, layout.length(), "the plan has the length of the file");
     assert_eq!(file.len() % 512, CHECKSUM_BYTES);
     file
 }

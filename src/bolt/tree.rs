@@ -28,13 +28,13 @@ impl PageWriter {
     /// Adds a page of `length` bytes, with overflow pages if needed, and returns its id. `fill` receives the id and the overflow
     /// count, and appends the bytes.
     pub fn add_page(&mut self, length: usize, fill: impl FnOnce(u64, u32, &mut Vec<u8>)) -> u64 {
-        let (id, pages) = (self.next_id, length.div_ceil(PAGE_BYTES));
-        self.next_id += pages as u64;
+        let (id, page_count) = (self.next_id, length.div_ceil(PAGE_BYTES));
+        self.next_id += page_count as u64;
         if let Some(hasher) = &mut self.hasher {
             let start = self.out.len();
-            fill(id, pages as u32 - 1, &mut self.out);
-            assert_eq!(self.out.len(), start + length, "page {id} is as long as was planned");
-            self.out.resize(start + pages * PAGE_BYTES, 0);
+            fill(id, page_count as u32 - 1, &mut self.out);
+            assert_eq!(self.out.len(), start + length, "page {id} differs from its planned length");
+            self.out.resize(start + page_count * PAGE_BYTES, 0);
             hasher.update(&self.out[start..]);
         }
         id
@@ -86,11 +86,11 @@ impl PageBuilder {
     }
 
     /// Writes the first `count` elements as a page.
-    fn write(&mut self, kind: u16, count: usize, pager: &mut PageWriter) -> u64 {
+    fn write(&mut self, kind: u16, count: usize, pages: &mut PageWriter) -> u64 {
         let elements = &self.elements[..count];
         let content_len: usize = elements.iter().map(|element| element.key_len + element.value_len).sum();
         let length = HEADER_BYTES + ELEMENT_BYTES * count + content_len;
-        let id = pager.add_page(length, |id, overflow, out| {
+        let id = pages.add_page(length, |id, overflow, out| {
             Header { id, kind, count: count as u16, overflow }.write(out);
             let mut position = ELEMENT_BYTES * count;
             for element in elements {
@@ -127,41 +127,41 @@ pub struct TreeBuilder {
 
 impl TreeBuilder {
     /// Adds an entry. Keys must be in ascending order. The planning pass supplies only `value_len`, with an empty `value`.
-    pub fn put(&mut self, flags: u32, key: &[u8], value: &[u8], value_len: usize, pager: &mut PageWriter) {
-        assert!(key > &self.last_key[..], "keys ascend, and none is empty");
-        assert!(value_len <= i32::MAX as usize, "bbolt has no longer values");
+    pub fn put(&mut self, flags: u32, key: &[u8], value: &[u8], value_len: usize, pages: &mut PageWriter) {
+        assert!(key > &self.last_key[..], "keys must be non-empty and ascending");
+        assert!(value_len <= i32::MAX as usize, "the value exceeds bbolt's limit");
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
         let added_bytes = ELEMENT_BYTES + key.len() + value_len;
         match self.levels.first() {
             None => self.levels.push(PageBuilder::default()),
-            Some(leaf) if leaf.length + added_bytes > PAGE_BYTES => self.flush_page(0, leaf.elements.len(), pager),
+            Some(leaf) if leaf.length + added_bytes > PAGE_BYTES => self.flush_page(0, leaf.elements.len(), pages),
             Some(_) => {}
         }
         self.levels[0].add(Element { flags, key_len: key.len(), value_len, child: 0 }, key, value);
     }
 
     /// Writes the pages that are still open. Returns the id of the root page, or `None` if the tree is empty.
-    pub fn finish(mut self, pager: &mut PageWriter) -> Option<u64> {
+    pub fn finish(mut self, pages: &mut PageWriter) -> Option<u64> {
         for level in 0.. {
             let builder = self.levels.get(level)?;
             // The branch is overfull, so split off its last two elements into a separate page.
             if builder.fitting_count > 0 && level > 0 && builder.elements.len() >= 4 {
-                self.flush_page(level, builder.elements.len() - 2, pager);
+                self.flush_page(level, builder.elements.len() - 2, pages);
             }
             let count = self.levels[level].elements.len();
             if level + 1 == self.levels.len() {
-                return Some(self.levels[level].write(page_kind(level), count, pager));
+                return Some(self.levels[level].write(page_kind(level), count, pages));
             }
-            self.flush_page(level, count, pager);
+            self.flush_page(level, count, pages);
         }
         None
     }
 
     /// Writes the first `count` elements of a level, and adds the page to the level above.
-    fn flush_page(&mut self, level: usize, count: usize, pager: &mut PageWriter) {
+    fn flush_page(&mut self, level: usize, count: usize, pages: &mut PageWriter) {
         let key = self.levels[level].first_key().to_vec();
-        let child = self.levels[level].write(page_kind(level), count, pager);
+        let child = self.levels[level].write(page_kind(level), count, pages);
         if level + 1 == self.levels.len() {
             self.levels.push(PageBuilder::default());
         }
@@ -170,7 +170,7 @@ impl TreeBuilder {
         // Write a full branch only once two more elements follow it, so that the last page of the level has at least two
         // children.
         if parent.fitting_count > 0 && parent.elements.len() == parent.fitting_count + 2 {
-            self.flush_page(level + 1, self.levels[level + 1].fitting_count, pager);
+            self.flush_page(level + 1, self.levels[level + 1].fitting_count, pages);
         }
     }
 }

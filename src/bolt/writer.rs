@@ -49,7 +49,7 @@ impl LayoutPlanner {
 
     /// Adds a key to the current bucket. Keys must be in ascending order.
     pub fn put(&mut self, key: &[u8], value_len: usize) {
-        self.0.tree.put(0, key, &[], value_len, &mut self.0.pager);
+        self.0.tree.put(0, key, &[], value_len, &mut self.0.pages);
     }
 
     pub fn finish(mut self) -> Layout {
@@ -80,7 +80,7 @@ impl Writer {
 
     /// The finished pages. The caller may drain them at any time.
     pub fn output(&mut self) -> &mut Vec<u8> {
-        &mut self.buckets.pager.out
+        &mut self.buckets.pages.out
     }
 
     /// Begins a bucket. The buckets and keys must be those of the planning pass, in the same order.
@@ -89,7 +89,7 @@ impl Writer {
     }
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.buckets.tree.put(0, key, value, value.len(), &mut self.buckets.pager);
+        self.buckets.tree.put(0, key, value, value.len(), &mut self.buckets.pages);
     }
 
     /// Returns the remaining bytes of the file. After an error, the caller must discard all output.
@@ -98,7 +98,7 @@ impl Writer {
         if planned != written {
             return Err(LayoutMismatch { planned, written });
         }
-        let (mut out, checksum) = self.buckets.pager.finish();
+        let (mut out, checksum) = self.buckets.pages.finish();
         out.extend_from_slice(checksum.as_ref().map_or(&[], AsRef::as_ref));
         Ok(out)
     }
@@ -106,7 +106,7 @@ impl Writer {
 
 /// The finished buckets, and the one that is being written.
 struct BucketWriter {
-    pager: PageWriter,
+    pages: PageWriter,
     /// The entries of the root bucket: the name and value of each finished bucket.
     finished: Vec<(String, Vec<u8>)>,
     name: Option<String>,
@@ -116,7 +116,7 @@ struct BucketWriter {
 impl BucketWriter {
     fn new(is_planning: bool) -> BucketWriter {
         BucketWriter {
-            pager: PageWriter::new(is_planning),
+            pages: PageWriter::new(is_planning),
             finished: Vec::new(),
             name: None,
             tree: TreeBuilder::default(),
@@ -133,12 +133,12 @@ impl BucketWriter {
                 page_count: layout.page_count,
                 txid,
             };
-            self.pager.add_page(HEADER_BYTES + META_BYTES, |id, overflow, out| {
+            self.pages.add_page(HEADER_BYTES + META_BYTES, |id, overflow, out| {
                 Header { id, kind: META_PAGE, count: 0, overflow }.write(out);
                 meta.write(out);
             });
         }
-        self.pager.add_page(HEADER_BYTES, |id, overflow, out| {
+        self.pages.add_page(HEADER_BYTES, |id, overflow, out| {
             Header { id, kind: FREELIST_PAGE, count: 0, overflow }.write(out);
         });
     }
@@ -150,9 +150,9 @@ impl BucketWriter {
 
     fn finish_bucket(&mut self) {
         let tree = std::mem::take(&mut self.tree);
-        let root = tree.finish(&mut self.pager);
+        let root = tree.finish(&mut self.pages);
         let Some(name) = self.name.take() else {
-            return assert!(root.is_none(), "a bucket is named before its keys come");
+            return assert!(root.is_none(), "keys were added before the first bucket");
         };
         let mut value = root.unwrap_or(0).to_le_bytes().to_vec();
         value.extend_from_slice(&[0; 8]);
@@ -168,9 +168,9 @@ impl BucketWriter {
         self.finished.sort();
         let mut root = TreeBuilder::default();
         for (name, value) in &self.finished {
-            root.put(IS_BUCKET, name.as_bytes(), value, value.len(), &mut self.pager);
+            root.put(IS_BUCKET, name.as_bytes(), value, value.len(), &mut self.pages);
         }
-        let root = root.finish(&mut self.pager).expect("a database has buckets");
-        Layout { root, page_count: self.pager.next_id }
+        let root = root.finish(&mut self.pages).expect("a database has buckets");
+        Layout { root, page_count: self.pages.next_id }
     }
 }

@@ -3,7 +3,7 @@
 use quorate_base::Rng;
 
 use crate::responses::{ResponseReader, format_request, percent_encode};
-use crate::{Dictionary, RandomClient, ResponseCounts};
+use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// Query parameters and their usual values. "ID" is a placeholder for a random argument.
 const PARAMETERS: &[(&str, &[&str])] = &[
@@ -72,7 +72,7 @@ impl RandomClient for AdminClient {
         call.clone()
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.responses.read(bytes, decoded)
     }
 

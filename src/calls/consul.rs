@@ -10,7 +10,7 @@ use quorate_doors::consul::routes::{ROUTES, Route};
 use serde_json::Value;
 
 use crate::responses::ResponseReader;
-use crate::{Account, Dictionary, RandomClient, ResponseCounts};
+use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
 /// A client that sends its account's secret as its token.
@@ -71,7 +71,7 @@ impl RandomClient for ConsulClient {
         format!("{method} {path}")
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.responses.read(bytes, decoded)
     }
 

@@ -4,7 +4,7 @@
 use quorate_base::Rng;
 use quorate_doors::consul_dns::KINDS;
 
-use crate::{Dictionary, RandomClient, ResponseCounts};
+use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// Queries that `KINDS` does not cover: reverse lookups, and names outside the server's domain.
 const OTHER_KINDS: [&str; 2] = ["reverse", "foreign"];
@@ -53,7 +53,7 @@ impl RandomClient for DnsClient {
         kind
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         self.inbox.extend_from_slice(bytes);
         while let [high, low, _, _, _, flags, ..] = self.inbox[..]

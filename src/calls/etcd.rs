@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::http2::put_frames;
 use crate::responses::{ResponseReader, format_request, percent_encode};
-use crate::{Account, Dictionary, RandomClient, ResponseCounts};
+use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// The maximum nesting depth of messages.
 const DEPTH_MAX: u32 = 5;
@@ -236,8 +236,8 @@ impl RandomClient for EtcdClient {
         format!("{service}/{name}")
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
-        for event in self.grpc.receive(bytes, out).map_err(|error| error.to_string())? {
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+        for event in self.grpc.receive(bytes, out)? {
             match event {
                 GrpcEvent::Ready => {}
                 GrpcEvent::Message(stream, body) if self.login_stream == Some(stream) => {
@@ -323,7 +323,7 @@ impl RandomClient for GatewayClient {
         format!("POST {path}")
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         let start = decoded.len();
         self.responses.read(bytes, decoded)?;
         if self.is_logging_in && decoded.len() > start {

@@ -6,7 +6,7 @@ use quorate_doors::etcd::methods::METHODS;
 use quorate_wire::hpack;
 use quorate_wire::http2::{PREFACE, frame, put_frame_header, put_reset, put_settings, put_window_update};
 
-use crate::{Dictionary, RandomClient, etcd};
+use crate::{Dictionary, RandomClient, ReceiveError, etcd};
 
 const FRAME_NAMES: [&str; 8] =
     ["HEADERS", "HEADERS+DATA", "DATA", "RST_STREAM", "SETTINGS", "PING", "WINDOW_UPDATE", "unknown"];
@@ -82,7 +82,7 @@ impl RandomClient for FrameClient {
         name.into()
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         Ok(())
     }

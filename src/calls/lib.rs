@@ -122,7 +122,7 @@ pub trait RandomClient {
 
     /// Handles bytes from the server. Appends any replies that the protocol requires to `out`, and the decoded payloads to
     /// `decoded`. After an error, the connection is unusable.
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String>;
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError>;
 
     /// The names of all calls that this client can generate.
     fn call_names(&self) -> Vec<String>;
@@ -145,4 +145,17 @@ impl ResponseCounts {
         self.accepted += u64::from(is_accepted);
         self.rejected += u64::from(!is_accepted);
     }
+}
+
+/// The server has violated its protocol or closed the connection.
+#[derive(Debug, thiserror::Error)]
+pub enum ReceiveError {
+    #[error(transparent)]
+    Http(#[from] quorate_wire::DecodeError),
+    #[error(transparent)]
+    Grpc(#[from] quorate_wire::client::GrpcError),
+    #[error(transparent)]
+    Native(#[from] quorate_protocol::wire::FrameError),
+    #[error("the server sent a frame of the unknown kind {0}")]
+    UnknownFrame(u8),
 }

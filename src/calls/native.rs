@@ -11,7 +11,7 @@ use quorate_protocol::ops::{
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 
-use crate::{Account, Dictionary, RandomClient, ResponseCounts};
+use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// Evaluates one arm at random. The compiler checks that the patterns cover the enum.
 macro_rules! any_variant {
@@ -104,14 +104,12 @@ impl RandomClient for NativeClient {
         format!("{kind:?}")
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];
-        while let ParseResult::Frame(header, mut body) =
-            wire::take_frame(&mut rest, u32::MAX).map_err(|error| error.to_string())?
-        {
+        while let ParseResult::Frame(header, mut body) = wire::take_frame(&mut rest, u32::MAX)? {
             decoded.extend_from_slice(body);
-            match ResponseKind::from_byte(header.kind).ok_or("the server sent a frame of an unknown kind")? {
+            match ResponseKind::from_byte(header.kind).ok_or(ReceiveError::UnknownFrame(header.kind))? {
                 ResponseKind::Welcome => self.is_ready = true,
                 ResponseKind::Reply => {
                     let reply = Reply::decode(&mut body).filter(|reply| reply.status == Status::Ok);

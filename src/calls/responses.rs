@@ -2,7 +2,7 @@
 
 use quorate_wire::response::take_response;
 
-use crate::ResponseCounts;
+use crate::{ReceiveError, ResponseCounts};
 
 const BODY_MAX: usize = 256 << 20;
 
@@ -30,10 +30,10 @@ pub struct ResponseReader {
 
 impl ResponseReader {
     /// Appends the bodies of all complete responses to `bodies`.
-    pub fn read(&mut self, bytes: &[u8], bodies: &mut Vec<u8>) -> Result<(), String> {
+    pub fn read(&mut self, bytes: &[u8], bodies: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];
-        while let Some(response) = take_response(&mut rest, BODY_MAX).map_err(|error| error.0)? {
+        while let Some(response) = take_response(&mut rest, BODY_MAX)? {
             self.counts.record(response.status < 400);
             bodies.extend_from_slice(&response.body);
         }

@@ -5,7 +5,7 @@ use quorate_doors::zk::wire::{write_frame, xid};
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::op;
 
-use crate::{Account, Dictionary, RandomClient, ResponseCounts};
+use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 const TIMEOUT_MS: i32 = 30_000;
 const ALL_PERMISSIONS: i32 = 31;
@@ -70,7 +70,7 @@ impl RandomClient for ZkClient {
         name.into()
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         self.inbox.extend_from_slice(bytes);
         let (mut frames, mut remaining) = (Reader::new(&self.inbox), self.inbox.len());

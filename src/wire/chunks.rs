@@ -84,6 +84,6 @@ mod tests {
         for input in ["x\r\n", "-1\r\n", "5\r\nhellohello", "fffffffffffffffff\r\n", "12d\r\n", "0\r\n\0\r\n\r\n"] {
             assert!(take_chunk(&mut input.as_bytes(), 300).is_err(), "{input:?}");
         }
-        assert!(take_chunk(&mut &[b'0'; 200][..], 300).is_err(), "a length without end");
+        assert!(take_chunk(&mut &[b'0'; 200][..], 300).is_err(), "the line with the length never ends");
     }
 }

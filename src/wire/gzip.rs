@@ -25,7 +25,7 @@ impl Compressor {
         loop {
             out.reserve(64 + bytes.len() / 4);
             let rest = &bytes[deflate.total_in() as usize..];
-            let status = deflate.compress_vec(rest, out, flush).expect("packing cannot fail");
+            let status = deflate.compress_vec(rest, out, flush).expect("compression cannot fail");
             let is_done = if is_last { status == Status::StreamEnd } else { out.len() < out.capacity() };
             if is_done {
                 return;

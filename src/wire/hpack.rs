@@ -75,12 +75,12 @@ impl Decoder {
                     0 => take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed name"))?,
                     _ => text.extend_from_slice(self.entry(index)?.0),
                 }
-                let name = text.len();
+                let name_len = text.len();
                 take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed value"))?;
                 decoded_bytes += text.len() + ENTRY_OVERHEAD;
-                on_header(&text[..name], &text[name..]);
+                on_header(&text[..name_len], &text[name_len..]);
                 match is_indexed {
-                    true => self.insert(Entry { text, name_len: name }),
+                    true => self.insert(Entry { text, name_len }),
                     false => self.scratch = text,
                 }
             }
@@ -319,7 +319,10 @@ mod tests {
         decoder.decode(&[0x20], |_, _| {}).unwrap();
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (0, 0));
         assert!(decoder.decode(&[0x80 | 62], |_, _| {}).is_err());
-        assert!(decoder.decode(&[0x3f, 0xff, 0xff, 0x7f], |_, _| {}).is_err(), "a larger table than it was given");
+        assert!(
+            decoder.decode(&[0x3f, 0xff, 0xff, 0x7f], |_, _| {}).is_err(),
+            "the table may not exceed its default size"
+        );
     }
 
     #[test]

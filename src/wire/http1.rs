@@ -200,7 +200,7 @@ impl RequestReader {
         out: &mut Vec<u8>,
     ) -> ParseResult<'a, 'h> {
         let bytes = *input;
-        let RequestHead { length: head, method, target, headers, should_close, is_http10, body_framing } =
+        let RequestHead { length: head_len, method, target, headers, should_close, is_http10, body_framing } =
             match read_head(bytes, headers) {
                 Ok(head) => head,
                 Err(result) => return result,
@@ -209,24 +209,24 @@ impl RequestReader {
         if length > body_max {
             return ParseResult::Invalid(413, "the request body is too large");
         }
-        let is_complete = !is_chunked && bytes.len() >= head + length;
+        let is_complete = !is_chunked && bytes.len() >= head_len + length;
         if !is_complete && headers.has_token("expect", "100-continue") && !self.continue_sent {
             self.continue_sent = true;
             out.extend_from_slice(CONTINUE);
         }
-        let (end, body_framing) = if is_chunked {
-            match self.read_chunks(bytes, head, body_max) {
+        let (end, body) = if is_chunked {
+            match self.read_chunks(bytes, head_len, body_max) {
                 Ok(chunked_body) => (chunked_body.parsed_bytes, Cow::Owned(chunked_body.body)),
                 Err(result) => return result,
             }
         } else if is_complete {
-            (head + length, Cow::Borrowed(&bytes[head..head + length]))
+            (head_len + length, Cow::Borrowed(&bytes[head_len..head_len + length]))
         } else {
-            return ParseResult::Incomplete(head + length);
+            return ParseResult::Incomplete(head_len + length);
         };
         self.continue_sent = false;
         *input = &bytes[end..];
-        ParseResult::Complete(Request { method, target, headers, body: body_framing, should_close, is_http10 })
+        ParseResult::Complete(Request { method, target, headers, body, should_close, is_http10 })
     }
 
     fn read_chunks<'a, 'h>(
@@ -256,7 +256,7 @@ impl RequestReader {
                 }
                 Ok(Chunk::Last) => {
                     chunked_body.parsed_bytes = bytes.len() - rest.len();
-                    return Ok(*self.chunked_body.take().expect("just seen"));
+                    return Ok(*self.chunked_body.take().expect("the body was inserted above"));
                 }
                 Err(_) => {
                     return Err(ParseResult::Invalid(400, "the chunked body is malformed or too large"));
@@ -377,7 +377,7 @@ mod tests {
                     start = end - input.len();
                 }
                 ParseResult::Incomplete(bytes) => {
-                    assert!(bytes > input.len(), "it has so many");
+                    assert!(bytes > input.len(), "the reader asks for more input than it has");
                     if end == stream.len() {
                         return (parsed_requests, out);
                     }
@@ -405,7 +405,11 @@ mod tests {
             PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
             let (parsed_requests, out) = take(stream, step);
-            assert_eq!(parsed_requests, ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "], "cut by {step}");
+            assert_eq!(
+                parsed_requests,
+                ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "],
+                "in steps of {step} bytes"
+            );
             assert!(out.is_empty());
         }
     }
@@ -416,7 +420,7 @@ mod tests {
         let (parsed_requests, out) = take(stream, 3);
         assert_eq!(parsed_requests, ["PUT /b hello"]);
         assert_eq!(out, b"HTTP/1.1 100 Continue\r\n\r\n");
-        assert!(take(stream, 1000).1.is_empty(), "its body is here already");
+        assert!(take(stream, 1000).1.is_empty(), "the body has already arrived");
     }
 
     #[test]

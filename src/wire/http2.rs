@@ -4,6 +4,7 @@ use super::DecodeError;
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
+/// Frame types, flags and sizes.
 pub mod frame {
     pub const HEADER_BYTES: usize = 9;
     pub const DATA: u8 = 0;
@@ -46,6 +47,7 @@ pub mod error {
 
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 pub const INITIAL_WINDOW: u32 = 65_535;
+
 #[derive(Debug)]
 pub struct Frame<'a> {
     pub kind: u8,
@@ -77,6 +79,7 @@ impl<'a> Frame<'a> {
     }
 }
 
+/// Parses the frame at the start of `input`. Returns `None` if it is incomplete.
 pub fn parse_frame(input: &[u8]) -> Result<Option<Frame<'_>>, DecodeError> {
     let Some((header, rest)) = input.split_first_chunk::<{ frame::HEADER_BYTES }>() else { return Ok(None) };
     let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;

@@ -7,7 +7,7 @@ use super::DecodeError;
 /// The maximum nesting depth.
 const DEPTH_MAX: usize = 32;
 /// The maximum total number of elements in one parsed value. This bounds memory, because one byte of input can take up to 50
-/// bytes.
+/// bytes of memory.
 const VALUES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -61,7 +61,7 @@ impl<'a> Value<'a> {
         *values_left =
             values_left.checked_sub(1).ok_or(ParseError::Invalid("a MessagePack value has too many elements"))?;
         let tag = take_bytes(rest, 1)?[0];
-        let signed = |number: u64, length: u32| Value::Int(((number << (64 - length)) as i64) >> (64 - length));
+        let signed = |number: u64, bits: u32| Value::Int(((number << (64 - bits)) as i64) >> (64 - bits));
         Ok(match tag {
             0..=0x7f => Value::Int(tag.into()),
             0x80..=0x8f => Value::read_map(rest, usize::from(tag & 15), depth, values_left)?,
@@ -257,10 +257,10 @@ mod tests {
         assert_eq!(read(&[0xd9, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xc4, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xde, 0, 1, 0xa1, b'a', 0xe0]).unwrap(), Some(json!({"a": -32})));
-        assert!(read(&[0x91; 1000]).is_err(), "it lies too deep");
+        assert!(read(&[0x91; 1000]).is_err(), "the nesting is too deep");
         assert!(read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(), "a claimed length allocates nothing");
         let huge_list = [&[0xdd, 0, 0xff, 0, 0][..], &vec![0; 3 << 20]].concat();
-        assert!(read(&huge_list).is_err(), "each byte would take thirty");
+        assert!(read(&huge_list).is_err(), "the list has too many elements");
         assert!(read(&[0xc1]).is_err() && read(&[0x81, 1, 1]).is_err());
     }
 }

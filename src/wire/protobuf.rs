@@ -225,7 +225,7 @@ mod tests {
             put_varint(&mut expected_bytes, u64::MAX);
             put_field(&mut expected_bytes, 2, &inner);
             put_field(&mut expected_bytes, 5, b"end");
-            assert!(out == expected_bytes, "a message of {length} bytes is written like bytes");
+            assert!(out == expected_bytes, "a nested message of {length} bytes is encoded like a bytes field");
             let mut reader = fields(&out);
             let decoded: Vec<_> = reader.by_ref().collect();
             assert!(reader.is_valid());

@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(responses, expected);
         for end in 0..stream.len() {
             let mut input = &stream[..end];
-            while take_response(&mut input, 100).expect("a part of what is valid").is_some() {}
+            while take_response(&mut input, 100).expect("a prefix of valid input is not an error").is_some() {}
         }
     }
 

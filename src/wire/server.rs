@@ -242,7 +242,8 @@ impl<C> Server<C> {
                 }
                 header_block.bytes.extend_from_slice(body);
                 if flags & frame::END_HEADERS != 0 {
-                    let HeaderBlock { stream, end_stream, bytes } = self.header_block.take().expect("just looked");
+                    let HeaderBlock { stream, end_stream, bytes } =
+                        self.header_block.take().expect("the block was checked above");
                     return self.on_headers(stream, end_stream, &bytes, out);
                 }
             }
@@ -440,8 +441,8 @@ impl<C> Server<C> {
     pub fn close(&mut self, stream: u32) -> Option<C> {
         let stream = self.remove_stream(self.stream_index(stream)?);
         if stream.unsent_bytes() > 0 {
-            (self.blocked_streams, self.unsent_bytes) =
-                (self.blocked_streams - 1, self.unsent_bytes - stream.unsent_bytes());
+            self.blocked_streams -= 1;
+            self.unsent_bytes -= stream.unsent_bytes();
         }
         stream.call
     }
@@ -491,13 +492,14 @@ impl<C> Server<C> {
         let available = (self.send_window.min(self.stream_window + state.window_delta).max(0) as usize).min(capacity);
         if length <= available {
             split_data_frame(out, start, self.frame_max, stream);
-            (self.send_window, state.window_delta) =
-                (self.send_window - length as i64, state.window_delta - length as i64);
+            self.send_window -= length as i64;
+            state.window_delta -= length as i64;
             return;
         }
         state.output.extend_from_slice(&out[start + frame::HEADER_BYTES..]);
         out.truncate(start);
-        (self.blocked_streams, self.unsent_bytes) = (self.blocked_streams + 1, self.unsent_bytes + length);
+        self.blocked_streams += 1;
+        self.unsent_bytes += length;
         self.flush_stream(index, capacity, out);
     }
 
@@ -560,8 +562,8 @@ impl<C> Server<C> {
             state.sent_bytes += length;
             self.unsent_bytes -= length;
             capacity -= length;
-            (self.send_window, state.window_delta) =
-                (self.send_window - length as i64, state.window_delta - length as i64);
+            self.send_window -= length as i64;
+            state.window_delta -= length as i64;
         }
         if state.unsent_bytes() > 0 {
             if state.sent_bytes > state.output.len() / 2 {

@@ -8,7 +8,7 @@ use quorate_door::NodeMetrics;
 use quorate_door::exchange::MoverChannels;
 use quorate_realms::kv::ops::StoragePolicy;
 
-use crate::jwt::{Jwt, JwtOptions as TokenOptions};
+use crate::jwt::{Jwt, JwtOptions};
 use crate::state::users::IdleTokens;
 
 /// This door's id, which must be unique among all doors.
@@ -29,7 +29,7 @@ pub const VERSION: &str = "3.7.3";
 
 /// The cluster version as etcd reports it: [`VERSION`] with patch level 0.
 pub fn cluster_version() -> String {
-    let (minor, _) = VERSION.rsplit_once('.').expect("a release has three numbers");
+    let (minor, _) = VERSION.rsplit_once('.').expect("the version has three parts");
     format!("{minor}.0")
 }
 
@@ -44,7 +44,7 @@ pub struct Config {
     /// The key that signs tokens if this node enables authentication. Each process generates a new one.
     pub secret: [u8; 32],
     /// The JWT settings. With `None`, the cluster issues simple tokens.
-    pub jwt_options: Option<TokenOptions>,
+    pub jwt_options: Option<JwtOptions>,
     /// The signer and verifier built from `jwt_options`.
     pub jwt: Option<Arc<Jwt>>,
     /// Expires unused simple tokens. With `None`, simple tokens last for a day.

@@ -128,8 +128,8 @@ impl Door for Etcd {
             sessions.with_door_context(|cx| orphan.remove(cx));
         }
         let has_jwt = self.config.jwt.is_some();
-        for (caller, hash) in self.passwords.take_results(self.edge_index) {
-            sessions.with_session(caller.conn, |session, cx| session.on_job_done(cx, caller.stream, hash, has_jwt));
+        for (caller, result) in self.passwords.take_results(self.edge_index) {
+            sessions.with_session(caller.conn, |session, cx| session.on_job_done(cx, caller.stream, result, has_jwt));
         }
         while self.v2_waiters.has_woken() && sessions.has_budget(0) {
             let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };

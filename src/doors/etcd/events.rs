@@ -9,7 +9,7 @@ use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};
 use crate::codec::methods::RequestHeaders;
 use crate::config::LEVEL;
-use crate::realm::{PRECHECK, TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API};
+use crate::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API};
 use crate::respond::output_capacity;
 use crate::services::watch::TOKEN_WATCH_MASK;
 use crate::state::call::{Phase, orphaned_key};
@@ -150,10 +150,10 @@ impl Session {
             return self.on_v2_reply(door, cx, stream, reply_bytes);
         }
         if token & TOKEN_RESOLVE != 0 {
-            return self.on_lookup(door, cx, stream, token & PRECHECK != 0, reply_bytes);
+            return self.on_lookup(door, cx, stream, token & TOKEN_PRECHECK != 0, reply_bytes);
         }
         let result = match response {
-            ReadResult::Reply(response) if token & PRECHECK != 0 => self.on_precheck(door, cx, stream, response),
+            ReadResult::Reply(response) if token & TOKEN_PRECHECK != 0 => self.on_precheck(door, cx, stream, response),
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
             ReadResult::KvView(view) => self.on_view(cx, stream, view),
             ReadResult::MemberChange(verdict) => self.on_member_change_result(door, cx, stream, verdict),

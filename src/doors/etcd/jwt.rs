@@ -12,7 +12,7 @@ use quorate_door::jwt::{Token, fixed_width_signature, public_key};
 use ring::hmac;
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::server::ParsedCertificate;
 use rustls::sign::SigningKey;
@@ -25,6 +25,33 @@ pub struct JwtOptions {
     pub public_key_path: Option<PathBuf>,
     pub private_key_path: Option<PathBuf>,
     ttl_s: u64,
+}
+
+/// An invalid option or key.
+#[derive(Debug, thiserror::Error)]
+pub enum JwtError {
+    #[error("{0:?} is neither simple nor jwt,sign-method=METHOD,...")]
+    UnknownTokenKind(String),
+    #[error("unknown option {0:?}; use sign-method, pub-key, priv-key or ttl")]
+    UnknownOption(String),
+    #[error("unknown sign-method {:?}; use one of {}", .0, Vec::from_iter(method_names()).join(", "))]
+    UnknownMethod(String),
+    #[error("invalid ttl {0:?}; use a duration such as 5m")]
+    InvalidTtl(String),
+    #[error("sign-method is missing; add sign-method=RS256, for example")]
+    MissingMethod,
+    #[error("priv-key is missing; set it to the file with the signing key")]
+    MissingPrivateKey,
+    #[error("priv-key cannot be read: {0}")]
+    UnreadablePrivateKey(pem::Error),
+    #[error("priv-key is not supported: {0}")]
+    UnsupportedPrivateKey(rustls::Error),
+    #[error("priv-key is not a key for {0}")]
+    WrongKeyType(&'static str),
+    #[error("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")]
+    UnreadablePublicKey,
+    #[error("pub-key does not match priv-key")]
+    KeyMismatch,
 }
 
 /// Signs and verifies tokens.
@@ -64,14 +91,18 @@ static ASYMMETRIC_METHODS: [(&str, SignatureScheme); 9] = [
 static HMAC_METHODS: [(&str, hmac::Algorithm); 3] =
     [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
 
+fn method_names() -> impl Iterator<Item = &'static str> {
+    ASYMMETRIC_METHODS.iter().map(|(name, _)| *name).chain(HMAC_METHODS.iter().map(|(name, _)| *name))
+}
+
 impl JwtOptions {
     /// Parses etcd's `--auth-token` syntax. Returns `None` for `simple`, which selects opaque tokens instead of JWTs.
-    pub fn parse(text: &str) -> Result<Option<JwtOptions>, String> {
+    pub fn parse(text: &str) -> Result<Option<JwtOptions>, JwtError> {
         let mut parts = text.split(',');
         match parts.next() {
             Some("simple") if parts.next().is_none() => return Ok(None),
             Some("jwt") => {}
-            _ => return Err(format!("{text:?} is neither simple nor jwt,sign-method=METHOD,...")),
+            _ => return Err(JwtError::UnknownTokenKind(text.into())),
         }
         let mut options =
             JwtOptions { method: "", public_key_path: None, private_key_path: None, ttl_s: DEFAULT_TTL_S };
@@ -79,30 +110,22 @@ impl JwtOptions {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             match key {
                 "sign-method" => {
-                    let names =
-                        ASYMMETRIC_METHODS.iter().map(|pair| pair.0).chain(HMAC_METHODS.iter().map(|entry| entry.0));
-                    let methods: Vec<_> = names.collect();
-                    let method_name = methods.iter().find(|name| **name == value);
-                    options.method = method_name
-                        .ok_or_else(|| format!("unknown sign-method {value:?}; use one of {}", methods.join(", ")))?;
+                    options.method = method_names()
+                        .find(|name| *name == value)
+                        .ok_or_else(|| JwtError::UnknownMethod(value.into()))?;
                 }
                 "pub-key" => options.public_key_path = Some(value.into()),
                 "priv-key" => options.private_key_path = Some(value.into()),
-                "ttl" => {
-                    options.ttl_s = parse_seconds(value)
-                        .ok_or_else(|| format!("invalid ttl {value:?}; use a duration such as 5m"))?
-                }
-                _ => {
-                    return Err(format!("unknown option {key:?}; use sign-method, pub-key, priv-key or ttl"));
-                }
+                "ttl" => options.ttl_s = parse_seconds(value).ok_or_else(|| JwtError::InvalidTtl(value.into()))?,
+                _ => return Err(JwtError::UnknownOption(key.into())),
             }
         }
         match &options {
-            JwtOptions { method: "", .. } => Err("sign-method is missing; add sign-method=RS256, for example".into()),
+            JwtOptions { method: "", .. } => Err(JwtError::MissingMethod),
             JwtOptions { private_key_path: None, public_key_path, method, .. }
                 if public_key_path.is_none() || method.starts_with('H') =>
             {
-                Err("priv-key is missing; set it to the file with the signing key".into())
+                Err(JwtError::MissingPrivateKey)
             }
             _ => Ok(Some(options)),
         }
@@ -122,7 +145,7 @@ impl Jwt {
         public: Option<&[u8]>,
         private: Option<&[u8]>,
         clock: fn() -> u64,
-    ) -> Result<Jwt, String> {
+    ) -> Result<Jwt, JwtError> {
         let JwtOptions { method, ttl_s, .. } = *options;
         if let Some((_, algorithm)) = HMAC_METHODS.iter().find(|(name, _)| *name == method) {
             let key = Key::Secret(hmac::Key::new(*algorithm, private.unwrap_or_default()));
@@ -131,11 +154,10 @@ impl Jwt {
         let pair = ASYMMETRIC_METHODS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
         let (_, scheme) = *pair;
         let private = private.map(|pem| {
-            let key =
-                PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("priv-key cannot be read: {error}"))?;
-            let key = any_supported_type(&key).map_err(|error| format!("priv-key is not supported: {error}"))?;
+            let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::UnreadablePrivateKey)?;
+            let key = any_supported_type(&key).map_err(JwtError::UnsupportedPrivateKey)?;
             let supports_scheme = key.choose_scheme(&[scheme]).is_some();
-            if supports_scheme { Ok(key) } else { Err(format!("priv-key is not a key for {method}")) }
+            if supports_scheme { Ok(key) } else { Err(JwtError::WrongKeyType(method)) }
         });
         let private = private.transpose()?;
         let derived_key = private.as_ref().and_then(|key| public_key(&key.public_key()?));
@@ -145,14 +167,13 @@ impl Jwt {
                 Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
             };
             let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(from_certificate);
-            let info = info.ok_or("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")?;
-            public_key(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
+            info.and_then(|info| public_key(&info)).ok_or(JwtError::UnreadablePublicKey)
         });
         let public = match (derived_key, configured_key.transpose()?) {
             (Some(derived_key), Some(configured_key)) if derived_key != configured_key => {
-                return Err("pub-key does not match priv-key".into());
+                return Err(JwtError::KeyMismatch);
             }
-            (derived_key, configured_key) => derived_key.or(configured_key).ok_or("set pub-key or priv-key")?,
+            (derived_key, configured_key) => derived_key.or(configured_key).ok_or(JwtError::MissingPrivateKey)?,
         };
         let private = private.map(|key| (key, scheme));
         let key = Key::Pair { public, private };
@@ -242,7 +263,7 @@ mod tests {
             assert_eq!(verifier.sign("ann", 7), None);
             let late_verifier =
                 jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * (NOW + DEFAULT_TTL_S));
-            assert_eq!(late_verifier.verify(&token), None, "it has ended");
+            assert_eq!(late_verifier.verify(&token), None, "the token has expired");
             for index in 0..token.len() {
                 let mut tampered = token.clone();
                 tampered[index] = if tampered[index] == b'A' { b'B' } else { b'A' };
@@ -274,7 +295,7 @@ mod tests {
     fn options_match_etcd() {
         let options = JwtOptions::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
         assert_eq!((options.method, options.ttl_s), ("HS384", 4200));
-        assert_eq!(JwtOptions::parse("simple"), Ok(None));
+        assert_eq!(JwtOptions::parse("simple").unwrap(), None);
         for (input, expected) in [
             ("jwt", "sign-method"),
             ("jwt,sign-method=none", "RS256"),
@@ -284,7 +305,7 @@ mod tests {
             ("jwt,sign=RS256", "sign-method"),
             ("other", "simple"),
         ] {
-            let error = JwtOptions::parse(input).unwrap_err();
+            let error = JwtOptions::parse(input).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

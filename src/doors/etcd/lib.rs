@@ -46,9 +46,9 @@ pub use codec::{methods, schema};
 pub use config::{
     CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, Config, LEVEL, METRICS_LISTENER, METRICS_PLAIN_LISTENER, VERSION,
 };
-pub use jwt::{Jwt, JwtOptions as TokenOptions};
+pub use jwt::{Jwt, JwtError, JwtOptions};
 pub use passwords::{MetricsCallback, PasswordWorker};
-pub use server::{Args, HistoryRetention, Server};
+pub use server::{Args, HistoryRetention, InvalidRetention, Server};
 pub use services::auth::to_realm_permission;
 pub use services::maintenance::hash_slice;
 pub use state::edge::Etcd;

@@ -13,7 +13,7 @@ use crate::codec::grpc::{
 use crate::codec::methods::{Method, RequestHeaders};
 use crate::config::LEVEL;
 use crate::jwt::{self, Claims};
-use crate::realm::{PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
+use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
 use crate::services::auth::decode_user;
 use crate::state::call::{Call, Phase, orphaned_key};
 use crate::state::edge::Etcd;
@@ -29,7 +29,7 @@ const INLINE_DECOMPRESS_MAX: usize = 16 << 10;
 /// `INLINE_DECOMPRESS_MAX` is deferred. A bidirectional stream cannot wait, so it fails.
 const DECOMPRESS_RATIO_MAX: usize = 32;
 /// The cost of setting up a decompressor, which is charged to the turn's work budget.
-const UNPACK_WORK: usize = 16 << 10;
+const DECOMPRESSOR_COST: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
@@ -61,7 +61,7 @@ impl Session {
             has_client_deadline,
             requires_leader: request.requires_leader,
             headers_sent: false,
-            is_compressed: request.is_gzip,
+            accepts_gzip: request.is_gzip,
             user,
             token,
             is_half_closed: false,
@@ -89,7 +89,7 @@ impl Session {
         }
         if let Some(op) = lookup {
             self.conn().needs_permit |= !cx.can_admit();
-            let precheck = if matches!(op, AuthOp::ResolveToken { .. }) { PRECHECK } else { 0 };
+            let precheck = if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
             cx.precheck(&auth_command(0), TOKEN_RESOLVE | precheck | u64::from(stream), &op.encode());
         }
         let conn = self.conn();
@@ -110,7 +110,7 @@ impl Session {
             call.is_half_closed |= end_stream;
             return;
         }
-        let (method, is_stream, is_compressed) = (call.method, call.method.is_bidi_stream(), call.is_compressed);
+        let (method, is_stream, accepts_gzip) = (call.method, call.method.is_bidi_stream(), call.accepts_gzip);
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. Only the end of the stream was missing.
         }
@@ -132,8 +132,8 @@ impl Session {
                 grpc::ParseResult::Complete(compression_flag, message) => {
                     let is_allowed = !method.is_public() && !is_unauthenticated(cx, user);
                     let max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
-                    cx.spend(UNPACK_WORK);
-                    match grpc::decompress(compression_flag, is_compressed, message, max) {
+                    cx.spend(DECOMPRESSOR_COST);
+                    match grpc::decompress(compression_flag, accepts_gzip, message, max) {
                         Ok(message) => {
                             cx.spend(message.len());
                             self.on_message(door, cx, stream, method, &message);
@@ -148,7 +148,7 @@ impl Session {
                             cx.alarm_when_admitted();
                         }
                         Err(_) => {
-                            cx.precheck(&kv_write(user), PRECHECK | u64::from(stream), &[]);
+                            cx.precheck(&kv_write(user), TOKEN_PRECHECK | u64::from(stream), &[]);
                             self.hold_for_precheck(stream, message, true);
                         }
                     }

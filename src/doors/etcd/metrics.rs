@@ -137,10 +137,10 @@ impl EdgeMetrics {
         self.calls[method as usize].messages_sent.add(1);
     }
 
-    pub fn on_probe(&self, page: &'static str, check: &'static str, has_passed: bool) {
+    pub fn on_probe(&self, endpoint: &'static str, check: &'static str, has_passed: bool) {
         let mut probes = self.probes.lock().expect("the lock is not poisoned");
-        let index = probes.iter().position(|probe| (probe.0, probe.1) == (page, check)).unwrap_or_else(|| {
-            probes.push((page, check, has_passed, [0; 2]));
+        let index = probes.iter().position(|probe| (probe.0, probe.1) == (endpoint, check)).unwrap_or_else(|| {
+            probes.push((endpoint, check, has_passed, [0; 2]));
             probes.len() - 1
         });
         probes[index].2 = has_passed;

@@ -161,7 +161,7 @@ impl PasswordWorker {
             }
         };
         drop(tasks);
-        let hash = match &*job {
+        let result = match &*job {
             Job::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
             Job::Verify { password, hash } => {
                 let text = std::str::from_utf8(hash).unwrap_or_default();
@@ -175,7 +175,7 @@ impl PasswordWorker {
             }
         };
         let completions = &self.completions[usize::from(caller.edge_index)];
-        completions.results.lock().expect("the lock is not poisoned").push((caller, hash));
+        completions.results.lock().expect("the lock is not poisoned").push((caller, result));
         completions.has_results.store(true, Ordering::Release);
         caller.edge_index
     }

@@ -1,7 +1,7 @@
 //! Helpers that send writes and queries to the realms and decode their replies.
 //!
 //! Each write or query carries a token that comes back with its reply. The low 32 bits hold the stream id, and the bits above select
-//! the handler.
+//! the handler. This token is unrelated to auth tokens.
 
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core::{self, Announcement};
@@ -13,31 +13,26 @@ use crate::codec::grpc::{Rejection, code, rpc_error};
 use crate::codec::write;
 use crate::config::{Config, LEVEL};
 
-/// Token bit: the read belongs to a probe or a metrics scrape.
-pub(crate) const TOKEN_PROBE: u64 = 1 << 33;
-
 /// Token bit: the outcome of the write is ignored.
 pub(crate) const TOKEN_IGNORED: u64 = 1 << 32;
+/// Token bit: the read belongs to a probe or a metrics scrape.
+pub(crate) const TOKEN_PROBE: u64 = 1 << 33;
 /// Token bit: the read or write looks up the user of an auth token or a certificate.
 pub(crate) const TOKEN_RESOLVE: u64 = 1 << 34;
 /// Token bit: the write logs a user in.
 pub(crate) const TOKEN_LOGIN: u64 = 1 << 35;
+/// Token bit: the write or read belongs to the v2 API.
+pub(crate) const TOKEN_V2_API: u64 = 1 << 36;
+/// Token bit: the write or read was issued for the mover. The low bits hold the mover's request id.
+pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
+/// Token bit: the read is a precheck, which tests a write before it enters the log. With `TOKEN_RESOLVE`, that write is the
+/// lookup of a simple (non-JWT) auth token.
+pub(crate) const TOKEN_PRECHECK: u64 = 1 << 38;
+/// Token bit: an internal write creates the key of a lock or election. The low bits identify the pending request.
+pub(crate) const TOKEN_RECIPE_KEY: u64 = 1 << 39;
 
 /// The kinds of alarms and their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];
-
-/// Token bit: an internal write creates the key of a lock or election. The low bits identify the pending request.
-pub const TOKEN_RECIPE_KEY: u64 = 1 << 36;
-
-/// Token bit: the write or read was issued for the mover. The low bits hold the mover's request id.
-pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
-
-/// Token bit: the write or read belongs to the v2 API.
-pub(crate) const TOKEN_V2_API: u64 = 1 << 36;
-
-/// Token bit: the read is a precheck, which tests a write before it enters the log. With `TOKEN_RESOLVE`, that write is the
-/// lookup of a simple (non-JWT) auth token.
-pub(crate) const PRECHECK: u64 = 1 << 38;
 
 /// Returns the header for a key-value write on behalf of `user`.
 pub(crate) fn kv_write(user: u32) -> WriteHeader {
@@ -79,6 +74,13 @@ pub(crate) fn ok_reply(mut bytes: &[u8]) -> Result<Reply<'_>, Rejection> {
 pub struct Totals<'a>(&'a [[u8; 8]]);
 
 impl<'a> Totals<'a> {
+    /// The indexes of the words that this door reads.
+    pub const COMPACT_REVISION: usize = 0;
+    pub const KEYS: usize = 1;
+    pub const LEASES: usize = 4;
+    pub const DB_SIZE: usize = 6;
+    pub const QUOTA: usize = 7;
+    pub const DOWNGRADE_MINOR: usize = 8;
     const WORDS: usize = 9;
 
     pub fn new(body: &'a [u8]) -> Totals<'a> {

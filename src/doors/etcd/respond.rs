@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::codec::grpc::{self, Rejection, USER_EMPTY, code};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
-use crate::codec::v2_response::V2Error;
+use crate::codec::v2_response::{self, V2Error};
 use crate::state::call::Phase;
 use crate::state::http::{HttpStream, Route, V2Request};
 use crate::state::session::Session;
@@ -110,7 +110,7 @@ impl Session {
         let Some(HttpStream { route: Route::Probe(probe), .. }) = conn.http_streams.get(&stream) else {
             return;
         };
-        let record_check = |page, check, has_passed| conn.metrics.on_probe(page, check, has_passed);
+        let record_check = |endpoint, check, has_passed| conn.metrics.on_probe(endpoint, check, has_passed);
         let (status, content_type, text) = probe.response(alarms, cx.cluster_view(), record_check);
         self.respond_http(cx, stream, status, content_type, &text);
     }
@@ -251,7 +251,7 @@ impl Session {
     pub(crate) fn abort_v2(&mut self, cx: &mut Cx<'_>, stream: u32, reason: &str) {
         match self.v2_request(stream) {
             Some(V2Request { watch_start_index: Some(_), .. }) => self.finish_http(cx, stream),
-            _ => self.fail_v2(cx, stream, &V2Error::new(300, reason)),
+            _ => self.fail_v2(cx, stream, &V2Error::new(v2_response::code::RAFT_INTERNAL, reason)),
         }
     }
 }

@@ -12,7 +12,7 @@ use quorate_realms::kv::activity::Activity;
 use quorate_realms::kv::ops::{Retention, StoragePolicy};
 
 use crate::config::{CLIENT_LISTENER, Config};
-use crate::jwt::{Jwt, JwtOptions as TokenOptions};
+use crate::jwt::{Jwt, JwtOptions};
 use crate::metrics::{self, EdgeMetrics};
 use crate::passwords::PasswordWorker;
 use crate::state::edge::Etcd;
@@ -22,10 +22,14 @@ use crate::state::edge::Etcd;
 #[serde(try_from = "String")]
 pub struct HistoryRetention(pub Retention);
 
-impl FromStr for HistoryRetention {
-    type Err = String;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget")]
+pub struct InvalidRetention(String);
 
-    fn from_str(text: &str) -> Result<HistoryRetention, String> {
+impl FromStr for HistoryRetention {
+    type Err = InvalidRetention;
+
+    fn from_str(text: &str) -> Result<HistoryRetention, InvalidRetention> {
         let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
         let unit = match &text[digits.len()..] {
             "h" => Some(3_600_000_000_000),
@@ -41,16 +45,14 @@ impl FromStr for HistoryRetention {
             (_, Some(number), None) if digits == text => Some(Retention::Revisions(number)),
             _ => None,
         };
-        let error =
-            || format!("{text:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget");
-        retention.map(HistoryRetention).ok_or_else(error)
+        retention.map(HistoryRetention).ok_or_else(|| InvalidRetention(text.into()))
     }
 }
 
 impl TryFrom<String> for HistoryRetention {
-    type Error = String;
+    type Error = InvalidRetention;
 
-    fn try_from(text: String) -> Result<HistoryRetention, String> {
+    fn try_from(text: String) -> Result<HistoryRetention, InvalidRetention> {
         text.parse()
     }
 }
@@ -90,11 +92,15 @@ impl Args {
     }
 }
 
+fn auth_token_error(error: impl ToString) -> ConfigError {
+    config_error("etcd-auth-token", error.to_string())
+}
+
 /// Loads the JWT keys.
-fn load_jwt(options: &TokenOptions, host: &Host) -> Result<Jwt, String> {
-    let read = |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose();
+fn load_jwt(options: &JwtOptions, host: &Host) -> Result<Jwt, ConfigError> {
+    let read = |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose().map_err(auth_token_error);
     let (public, private) = (read(&options.public_key_path)?, read(&options.private_key_path)?);
-    Jwt::new(options, public.as_deref(), private.as_deref(), host.wall_ms)
+    Jwt::new(options, public.as_deref(), private.as_deref(), host.wall_ms).map_err(auth_token_error)
 }
 
 pub struct Server {
@@ -120,13 +126,13 @@ impl quorate_door::Server for Server {
             let scheme = if node.has_tls { "https" } else { "http" };
             format!("{scheme}://{}", SocketAddr::from((ip, address.port())))
         });
-        let tokens = args.etcd_auth_token.as_deref().map_or(Ok(None), TokenOptions::parse);
+        let tokens = args.etcd_auth_token.as_deref().map_or(Ok(None), JwtOptions::parse);
         let config = Config {
             client_urls: url,
             has_peer_tls: node.has_tls,
             per_address_max: args.etcd_max_conns_per_address.or(address.map(default_conns_per_address)).unwrap_or(0),
             storage_policy: args.storage_policy(),
-            jwt_options: tokens.map_err(|error| config_error("etcd-auth-token", error))?,
+            jwt_options: tokens.map_err(auth_token_error)?,
             ..Config::default()
         };
         Ok((address.map(|address| (CLIENT_LISTENER, address)).into_iter().collect(), config))
@@ -136,7 +142,7 @@ impl quorate_door::Server for Server {
         let mut config =
             Config { mover: host.mover.clone(), forward_budget: host.forward_budget.clone(), ..config.clone() };
         let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
-        config.jwt = jwt.map_err(|error| config_error("etcd-auth-token", error))?.map(Arc::new);
+        config.jwt = jwt?.map(Arc::new);
         config.secret.as_chunks_mut::<8>().0.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         let passwords = PasswordWorker::new(config.password_cost, host.edge_count);
         let (connection_counts, metrics, activity) = Default::default();

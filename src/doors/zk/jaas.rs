@@ -20,12 +20,23 @@ enum Token {
     Punct(char),
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JaasError {
+    #[error("the file has no section {SECTION} {{ ... }};")]
+    NoSection,
+    #[error("section {SECTION} has no {USER_PREFIX}NAME=\"PASSWORD\"")]
+    NoUsers,
+    #[error("a comment has no end")]
+    UnterminatedComment,
+    #[error("a quoted string has no end")]
+    UnterminatedString,
+}
+
 /// Returns the user names and passwords in the `Server` section.
-pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, String> {
+pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, JaasError> {
     let tokens = tokenize(text)?;
     let is_section_start = |pair: &[Token]| pair == [Token::Word(SECTION.into()), Token::Punct('{')];
-    let start = tokens.windows(2).position(is_section_start);
-    let start = start.ok_or_else(|| format!("the file has no section {SECTION} {{ ... }};"))?;
+    let start = tokens.windows(2).position(is_section_start).ok_or(JaasError::NoSection)?;
     let section = tokens[start + 2..].split(|token| *token == Token::Punct('}')).next().unwrap_or_default();
     let mut passwords = BTreeMap::new();
     for option in section.windows(3) {
@@ -35,25 +46,21 @@ pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, String> {
             passwords.insert(user.to_owned(), value.clone());
         }
     }
-    if passwords.is_empty() {
-        Err(format!("section {SECTION} has no {USER_PREFIX}NAME=\"PASSWORD\""))
-    } else {
-        Ok(passwords)
-    }
+    if passwords.is_empty() { Err(JaasError::NoUsers) } else { Ok(passwords) }
 }
 
-fn tokenize(text: &str) -> Result<Vec<Token>, String> {
+fn tokenize(text: &str) -> Result<Vec<Token>, JaasError> {
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
         let after = &rest[first.len_utf8()..];
         rest = if rest.starts_with("//") {
             rest.split_once('\n').map_or("", |(_, rest)| rest)
         } else if let Some(comment) = rest.strip_prefix("/*") {
-            comment.split_once("*/").ok_or("a comment has no end")?.1
+            comment.split_once("*/").ok_or(JaasError::UnterminatedComment)?.1
         } else if first == '"' {
             let (mut value, mut chars) = (String::new(), after.char_indices());
             let end = loop {
-                match chars.next().ok_or("a quoted string has no end")? {
+                match chars.next().ok_or(JaasError::UnterminatedString)? {
                     (index, '"') => break index,
                     (_, '\\') => value.extend(chars.next().map(|(_, escaped)| escaped)),
                     (_, ch) => value.push(ch),
@@ -85,13 +92,13 @@ mod tests {
             Client { x.Digest required username=\"eve\"; };";
         let expected = [("bob".to_owned(), "plain".to_owned()), ("super".to_owned(), "a\"b;}".to_owned())];
         assert_eq!(parse_users(text), Ok(expected.into()));
-        for (bad, word) in [
-            ("", "no section"),
-            ("Server { x required; };", "user_NAME"),
-            ("Server { user_a=\"", "no end"),
-            ("/* Server {", "comment"),
+        for (text, error) in [
+            ("", JaasError::NoSection),
+            ("Server { x required; };", JaasError::NoUsers),
+            ("Server { user_a=\"", JaasError::UnterminatedString),
+            ("/* Server {", JaasError::UnterminatedComment),
         ] {
-            assert!(parse_users(bad).unwrap_err().contains(word), "{bad}");
+            assert_eq!(parse_users(text), Err(error), "{text}");
         }
     }
 }

@@ -65,7 +65,9 @@ impl Http1 {
                 }
                 http1::ParseResult::Invalid(status, message) => return ParseResult::Invalid(status, message),
             };
-        (self.is_chunked, self.should_close, self.is_http10) = (false, should_close, is_http10);
+        self.is_chunked = false;
+        self.should_close = should_close;
+        self.is_http10 = is_http10;
         let text = |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
         let mut request = HttpRequest {
             verb: method.into(),

@@ -6,16 +6,16 @@ use quorate_wire::server::HeaderSink;
 use crate::codec::grpc::{BAD_VERSION, Rejection, code, rpc_error};
 use crate::codec::http1::HttpRequest;
 
-macro_rules! calls {
-    ($($service:literal { $($Call:ident $name:literal)* })*) => {
+macro_rules! methods {
+    ($($service:literal { $($Method:ident $name:literal)* })*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Method { $($($Call,)*)* }
+        pub enum Method { $($($Method,)*)* }
 
         impl Method {
             /// Finds a method by linear search. The most frequent methods are listed first.
             fn from_path(path: &[u8]) -> Option<Method> {
                 $($(if path == concat!("/", $service, "/", $name).as_bytes() {
-                    return Some(Method::$Call);
+                    return Some(Method::$Method);
                 })*)*
                 None
             }
@@ -24,11 +24,11 @@ macro_rules! calls {
         const SERVICES: &[&str] = &[$($service),*];
 
         /// Every method with its service and name, in the order of the enum.
-        pub const METHODS: &[(Method, &str, &str)] = &[$($((Method::$Call, $service, $name),)*)*];
+        pub const METHODS: &[(Method, &str, &str)] = &[$($((Method::$Method, $service, $name),)*)*];
     };
 }
 
-calls! {
+methods! {
     "etcdserverpb.KV" { Put "Put" Range "Range" Txn "Txn" DeleteRange "DeleteRange" Compact "Compact" RangeStream "RangeStream" }
     "etcdserverpb.Watch" { Watch "Watch" }
     "etcdserverpb.Lease" {

@@ -46,7 +46,7 @@ pub fn cluster_id(cluster: ClusterId) -> u64 {
     (cluster.0 as u64).max(1)
 }
 
-/// The member id that etcd clients see. It is never 0 and is stable for the life of the cluster.
+/// The member id that etcd clients see. It is never 0 and is stable for the lifetime of the cluster.
 pub fn member_id(cluster: u64, node: u8) -> u64 {
     let mixed = (cluster ^ u64::from(node)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ mixed >> 32).max(1)

@@ -2,7 +2,7 @@
 
 use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
-use crate::codec::v2_response::V2Error;
+use crate::codec::v2_response::{V2Error, code};
 
 /// The maximum number of path components. It limits the size of a write, which creates all missing ancestors, each with its full
 /// path.
@@ -57,7 +57,7 @@ fn percent_decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, V2Error> {
                 let Some(byte) = byte.and_then(|pair| u8::from_str_radix(pair, 16).ok()) else {
                     let escape = String::from_utf8_lossy(&text[text.len() - after.len() - 1..]);
                     let escape: String = escape.chars().take(3).collect();
-                    return Err(V2Error::new(210, format!("invalid URL escape {escape:?}")));
+                    return Err(V2Error::new(code::INVALID_FORM, format!("invalid URL escape {escape:?}")));
                 };
                 rest = &after[2..];
                 byte
@@ -82,7 +82,7 @@ fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
     let path: Vec<u8> = names.iter().flat_map(|name| [&b"/"[..], name].concat()).collect();
     if path.len() > PATH_MAX || names.len() > DEPTH_MAX || path.contains(&0) {
         return Err(V2Error::new(
-            210,
+            code::INVALID_FORM,
             format!("a path must not exceed {PATH_MAX} bytes or {DEPTH_MAX} levels, or contain a zero byte"),
         ));
     }
@@ -123,7 +123,7 @@ impl Form {
             None => Ok(None),
             Some(b"1" | b"t" | b"T" | b"true" | b"TRUE" | b"True") => Ok(Some(true)),
             Some(b"0" | b"f" | b"F" | b"false" | b"FALSE" | b"False") => Ok(Some(false)),
-            Some(_) => Err(invalid_param(name, 209)),
+            Some(_) => Err(invalid_param(name, code::INVALID_FIELD)),
         }
     }
 
@@ -143,28 +143,29 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let has_form = matches!(verb, "PUT" | "POST");
     let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
     let path = normalize_path(path)?;
-    let (prev_index, wait_index) = (form.get_u64("prevIndex", 203)?, form.get_u64("waitIndex", 203)?);
+    let (prev_index, wait_index) =
+        (form.get_u64("prevIndex", code::INDEX_NAN)?, form.get_u64("waitIndex", code::INDEX_NAN)?);
     let is_recursive = form.is_true("recursive")?;
     form.is_true("sorted")?; // Only validate this parameter, because results are always sorted.
     let (is_wait, is_dir) = (form.is_true("wait")?, form.is_true("dir")?);
     let (is_quorum_read, is_stream) = (form.is_true("quorum")?, form.is_true("stream")?);
     if is_wait && verb != "GET" {
-        return Err(V2Error::new(209, "\"wait\" can only be used with GET requests"));
+        return Err(V2Error::new(code::INVALID_FIELD, "\"wait\" can only be used with GET requests"));
     }
     let prev_value = form.get("prevValue");
     if prev_value == Some(b"") {
-        return Err(V2Error::new(201, "\"prevValue\" cannot be empty"));
+        return Err(V2Error::new(code::PREV_VALUE_REQUIRED, "\"prevValue\" cannot be empty"));
     }
     let omits_node = form.is_true("noValueOnSuccess")?;
     let has_ttl = form.get("ttl").is_some_and(|ttl| !ttl.is_empty());
-    let ttl_s = if has_ttl { Some(form.get_u64("ttl", 202)?) } else { None };
+    let ttl_s = if has_ttl { Some(form.get_u64("ttl", code::TTL_NAN)?) } else { None };
     let (prev_exist, is_refresh) = (form.get_bool("prevExist")?, form.is_true("refresh")?);
     let value = form.get("value").unwrap_or_default();
     if is_refresh && !value.is_empty() {
-        return Err(V2Error::new(211, "A value was provided on a refresh"));
+        return Err(V2Error::new(code::REFRESH_VALUE, "A value was provided on a refresh"));
     }
     if is_refresh && ttl_s.is_none() {
-        return Err(V2Error::new(212, "No TTL value set"));
+        return Err(V2Error::new(code::REFRESH_TTL_REQUIRED, "No TTL value set"));
     }
 
     let flag_if = |is_set: bool, flag: u8| if is_set { flag } else { 0 };

@@ -10,6 +10,26 @@ use serde_json::{Value, json};
 
 use crate::codec::cluster;
 
+/// The error codes of the v2 API.
+pub mod code {
+    pub const KEY_NOT_FOUND: u16 = 100;
+    pub const TEST_FAILED: u16 = 101;
+    pub const NOT_FILE: u16 = 102;
+    pub const NOT_DIR: u16 = 104;
+    pub const NODE_EXIST: u16 = 105;
+    pub const ROOT_READ_ONLY: u16 = 107;
+    pub const DIR_NOT_EMPTY: u16 = 108;
+    pub const PREV_VALUE_REQUIRED: u16 = 201;
+    pub const TTL_NAN: u16 = 202;
+    pub const INDEX_NAN: u16 = 203;
+    pub const INVALID_FIELD: u16 = 209;
+    pub const INVALID_FORM: u16 = 210;
+    pub const REFRESH_VALUE: u16 = 211;
+    pub const REFRESH_TTL_REQUIRED: u16 = 212;
+    pub const RAFT_INTERNAL: u16 = 300;
+    pub const EVENT_INDEX_CLEARED: u16 = 401;
+}
+
 /// A v2 error.
 #[derive(Debug, PartialEq, Eq)]
 pub struct V2Error {
@@ -26,32 +46,31 @@ impl V2Error {
 
     pub fn http_status(&self) -> u16 {
         match self.code {
-            100 => 404,
-            101 | 105 => 412,
-            102 | 108 => 403,
-            110 => 401,
-            300 | 301 => 500,
+            code::KEY_NOT_FOUND => 404,
+            code::TEST_FAILED | code::NODE_EXIST => 412,
+            code::NOT_FILE | code::DIR_NOT_EMPTY => 403,
+            code::RAFT_INTERNAL => 500,
             _ => 400,
         }
     }
 
     pub fn to_json(&self) -> String {
         let message = match self.code {
-            100 => "Key not found",
-            101 => "Compare failed",
-            102 => "Not a file",
-            104 => "Not a directory",
-            105 => "Key already exists",
-            107 => "Root is read only",
-            108 => "Directory not empty",
-            201 => "PrevValue is Required in POST form",
-            202 => "The given TTL in POST form is not a number",
-            203 => "The given index in POST form is not a number",
-            209 => "Invalid field",
-            210 => "Invalid POST form",
-            211 => "Value provided on refresh",
-            212 => "A TTL must be provided on refresh",
-            401 => "The event in requested index is outdated and cleared",
+            code::KEY_NOT_FOUND => "Key not found",
+            code::TEST_FAILED => "Compare failed",
+            code::NOT_FILE => "Not a file",
+            code::NOT_DIR => "Not a directory",
+            code::NODE_EXIST => "Key already exists",
+            code::ROOT_READ_ONLY => "Root is read only",
+            code::DIR_NOT_EMPTY => "Directory not empty",
+            code::PREV_VALUE_REQUIRED => "PrevValue is Required in POST form",
+            code::TTL_NAN => "The given TTL in POST form is not a number",
+            code::INDEX_NAN => "The given index in POST form is not a number",
+            code::INVALID_FIELD => "Invalid field",
+            code::INVALID_FORM => "Invalid POST form",
+            code::REFRESH_VALUE => "Value provided on refresh",
+            code::REFRESH_TTL_REQUIRED => "A TTL must be provided on refresh",
+            code::EVENT_INDEX_CLEARED => "The event in requested index is outdated and cleared",
             _ => "Raft Internal Error",
         };
         let mut body = json!({ "errorCode": self.code, "message": message, "index": self.index });

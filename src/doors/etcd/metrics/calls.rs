@@ -171,14 +171,15 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
 fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let mut totals = BTreeMap::<_, (bool, [u64; 2])>::from([(("health", ""), Default::default())]);
     for edge in edges.0 {
-        for &(page, check, has_passed, [failed, passed]) in edge.probes.lock().expect("the lock is not poisoned").iter()
+        for &(endpoint, check, has_passed, [failed, passed]) in
+            edge.probes.lock().expect("the lock is not poisoned").iter()
         {
-            let total = totals.entry((page, check)).or_default();
+            let total = totals.entry((endpoint, check)).or_default();
             *total = (has_passed, [total.1[0] + failed, total.1[1] + passed]);
         }
     }
-    for ((page, check), (has_passed, [failed, passed])) in totals {
-        if page == "health" {
+    for ((endpoint, check), (has_passed, [failed, passed])) in totals {
+        if endpoint == "health" {
             writer.unprefixed(
                 Kind::Total,
                 "etcd_server_health_success",
@@ -195,7 +196,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             );
             continue;
         }
-        let labels = [("name", check), ("type", page)];
+        let labels = [("name", check), ("type", endpoint)];
         writer.unprefixed(
             Kind::Gauge,
             "etcd_server_healthcheck",
@@ -204,7 +205,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             u8::from(has_passed),
         );
         for (status, count) in [("success", passed), ("error", failed)] {
-            let labels = [("name", check), ("status", status), ("type", page)];
+            let labels = [("name", check), ("status", status), ("type", endpoint)];
             writer.unprefixed(Kind::Total, "etcd_server_healthchecks_total", "Results of the check.", &labels, count);
         }
     }

@@ -41,7 +41,7 @@ impl Scrape {
     /// Captures the node's state. `totals` is the realm's reply to `Query::Totals`.
     pub fn new(cluster_view: &ClusterView, applied_index: u64, mut totals: &[u8]) -> Scrape {
         let reply = Reply::decode(&mut totals);
-        let fields = Totals::new(reply.map_or(&[], |reply| reply.body));
+        let totals = Totals::new(reply.map_or(&[], |reply| reply.body));
         let local_id = cluster_view.node_id;
         Scrape {
             has_leader: cluster_view.leader.is_some(),
@@ -52,11 +52,11 @@ impl Scrape {
             nodes: cluster_view.members.iter().map(|member| member.node).collect(),
             applied_index,
             revision: reply.map_or(0, |reply| reply.revision),
-            compact_revision: fields.word(0),
-            keys: fields.word(1),
-            leases: fields.word(4),
-            bytes: fields.word(6),
-            quota: fields.word(7),
+            compact_revision: totals.word(Totals::COMPACT_REVISION),
+            keys: totals.word(Totals::KEYS),
+            leases: totals.word(Totals::LEASES),
+            bytes: totals.word(Totals::DB_SIZE),
+            quota: totals.word(Totals::QUOTA),
         }
     }
 
@@ -108,7 +108,7 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     }
     writer.unprefixed_gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of all puts.", activity.put_bytes);
     writer.unprefixed_gauge("etcd_debugging_auth_revision", "The revision of users and roles.", auth_revision);
-    let bucket = |class: usize| ((1u64 << class) as f64, activity.leases_granted[..=class].iter().sum());
+    let bucket = |index: usize| ((1u64 << index) as f64, activity.leases_granted[..=index].iter().sum());
     let ttls = ((0..TTL_BUCKETS - 1).map(bucket).collect(), granted, activity.ttl_sum_s as f64);
     writer.cumulative_histogram("etcd_debugging_lease_ttl_total", "The TTLs of granted leases, in seconds.", &[], ttls);
 }

@@ -15,7 +15,7 @@ use crate::codec::grpc::{Rejection, TOO_LARGE, code, decode, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
 use crate::jwt::{Claims, Jwt};
-use crate::passwords::{Caller, Job};
+use crate::passwords::{Caller, Job, JobResult};
 use crate::realm::{TOKEN_LOGIN, auth_command};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
@@ -192,13 +192,13 @@ impl Session {
     }
 
     /// Handles a result of the password thread. `issues_jwt` is true if this node issues JWTs.
-    pub fn on_job_done(&mut self, cx: &mut Cx<'_>, stream: u32, hash: Option<Vec<u8>>, issues_jwt: bool) {
-        if self.conn().http_streams.contains_key(&stream) && self.on_metrics_page(cx, stream, hash.as_deref()) {
+    pub fn on_job_done(&mut self, cx: &mut Cx<'_>, stream: u32, result: JobResult, issues_jwt: bool) {
+        if self.conn().http_streams.contains_key(&stream) && self.on_metrics_page(cx, stream, result.as_deref()) {
             return;
         }
         let Some(call) = self.conn().server.call_mut(stream) else { return };
         let (method, user) = (call.method, call.user);
-        let (Ok((name, _)), Some(hash)) = (credentials(&call.message), hash) else {
+        let (Ok((name, _)), Some(hash)) = (credentials(&call.message), result) else {
             return self.reject(cx, stream, &Status::AuthFailed.into());
         };
         if method == Method::Authenticate {

@@ -363,7 +363,7 @@ impl Session {
     /// Handles a reply with a lease's remaining time and one page of its keys.
     fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> Result<(), Rejection> {
         let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
-        let request = std::mem::take(&mut call.message);
+        let mut request = std::mem::take(&mut call.message);
         let reply = Reply::decode(&mut bytes).ok_or(malformed_reply())?;
         let header = Header::new(cx.cluster_view());
         let lease = number_in(&request, LeaseTimeToLiveRequest::ID);
@@ -381,12 +381,12 @@ impl Session {
             rejection => return Err(rejection.into()),
         }
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
-        let word =
-            |offset: usize| u64::from_le_bytes(fixed_fields[offset..offset + 8].try_into().expect("eight bytes"));
-        let next_key = &rest[rest.len().saturating_sub((word(24) >> 32) as usize)..];
+        let [_, granted_s, remaining_ms, counts] =
+            std::array::from_fn(|index| u64::from_le_bytes(fixed_fields.as_chunks().0[index]));
+        // The reply ends with the first key of the next page. The upper half of `counts` is the length of that key.
+        let next_key = &rest[rest.len().saturating_sub((counts >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
         // Collect the keys by appending them to the stored request, under an unused field number.
-        let mut request = request;
         Record::decode_all(records).for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
         if reply.flags & reply_flag::PARTIAL != 0 {
             let query = lease_query(&request, next_key.to_vec());
@@ -397,8 +397,8 @@ impl Session {
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             put_number(out, LeaseTimeToLiveResponse::ID, lease);
-            put_number(out, LeaseTimeToLiveResponse::TTL, word(16) / 1000);
-            put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, word(8));
+            put_number(out, LeaseTimeToLiveResponse::TTL, remaining_ms / 1000);
+            put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, granted_s);
             repeated_field(&request, KEYS_FIELD).for_each(|key| put_field(out, LeaseTimeToLiveResponse::KEYS, key));
         });
         Ok(())

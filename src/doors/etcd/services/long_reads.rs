@@ -122,7 +122,9 @@ impl Session {
             out.extend_from_slice(&head);
         });
         scan.tail = tail;
-        (scan.pass, scan.resume_key, scan.returned_count) = (Pass::Write, None, 0);
+        scan.pass = Pass::Write;
+        scan.resume_key = None;
+        scan.returned_count = 0;
         false
     }
 

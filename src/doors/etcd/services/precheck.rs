@@ -14,7 +14,7 @@ use quorate_wire::protobuf::number_in;
 use crate::codec::grpc::{BAD_TOKEN, Rejection};
 use crate::codec::methods::Method;
 use crate::codec::write;
-use crate::realm::{PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
+use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
 use crate::services::dispatch::{check_size, validate};
 use crate::services::{auth, recipes, status};
 use crate::state::call::Phase;
@@ -48,7 +48,7 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec
 
 fn precheck_renewal(cx: &mut Cx<'_>, stream: u32, lease: u64) {
     let write = WriteHeader { kind: ops::RENEW, ..kv_write(cx.user) };
-    cx.precheck(&write, PRECHECK | u64::from(stream), &lease.to_le_bytes());
+    cx.precheck(&write, TOKEN_PRECHECK | u64::from(stream), &lease.to_le_bytes());
 }
 
 impl Session {
@@ -89,7 +89,7 @@ impl Session {
             cx.spend((message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST);
         }
         let (kind, payload) = build_command(door, method, message)?;
-        cx.precheck(&WriteHeader { kind, ..kv_write(cx.user) }, PRECHECK | u64::from(stream), &payload);
+        cx.precheck(&WriteHeader { kind, ..kv_write(cx.user) }, TOKEN_PRECHECK | u64::from(stream), &payload);
         self.hold_for_precheck(stream, message, false);
         Ok(())
     }

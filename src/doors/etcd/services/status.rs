@@ -45,7 +45,7 @@ pub fn parse(method: Method, message: &[u8]) -> Result<MaintenanceOp, Rejection>
         return Ok(MaintenanceOp::Downgrade { minor: 0, validate_only: false });
     }
     let (major, minor) = parse_version(&version).ok_or(BAD_TARGET_FORMAT)?;
-    let current = parse_version(VERSION).expect("a release has three numbers");
+    let current = parse_version(VERSION).expect("the version has three parts");
     if (major, minor) != (current.0, current.1 - 1) {
         return Err(BAD_TARGET);
     }
@@ -81,7 +81,8 @@ impl Session {
         let totals = Totals::new(reply.body);
         let cluster_view = cx.cluster_view();
         let header = Header::new(cluster_view);
-        let [size, quota, downgrade] = [6, 7, 8].map(|index| totals.word(index));
+        let [size, quota, downgrade] =
+            [Totals::DB_SIZE, Totals::QUOTA, Totals::DOWNGRADE_MINOR].map(|index| totals.word(index));
         let size = size.max(1); // etcdctl divides by the size.
         let is_learner =
             cluster_view.members.iter().any(|member| member.node == cluster_view.node_id && !member.is_voter);

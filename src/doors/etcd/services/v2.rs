@@ -47,7 +47,11 @@ impl Session {
         let token = TOKEN_V2_API | u64::from(stream);
         let Some(key) = key else { return self.execute_v2_info(door, cx, stream, path) };
         if !cx.can_admit() {
-            return self.fail_v2(cx, stream, &V2Error::new(300, "etcdserver: too many requests"));
+            return self.fail_v2(
+                cx,
+                stream,
+                &V2Error::new(v2_response::code::RAFT_INTERNAL, "etcdserver: too many requests"),
+            );
         }
         let request = match v2_request::parse(&method, key, query, body) {
             Ok(request) => request,
@@ -130,16 +134,16 @@ impl Session {
         match request {
             KeyRequest::Get { flags, .. } if reply.flags & reply_flag::NEEDS_CLOCK != 0 => {
                 *flags |= flag::AFTER_CLOCK;
-                let query = request.query(0).expect("a node is asked for");
+                let query = request.query(0).expect("a read has a query");
                 let write = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
                 cx.read_after(RealmId::V2, write, TOKEN_V2_API | u64::from(stream), |out| query.encode(out));
             }
             KeyRequest::Wait { .. } => self.on_event(door, cx, stream, &reply, event),
             request => {
                 let Some(event) = event else { return };
-                let omit_value = matches!(request, KeyRequest::Write { omits_node: true, .. });
+                let omits_node = matches!(request, KeyRequest::Write { omits_node: true, .. });
                 let status = if event.is_creation() { 201 } else { 200 };
-                let text = v2_response::encode_event(&event, omit_value);
+                let text = v2_response::encode_event(&event, omits_node);
                 self.add_headers(stream, index_headers(cx, reply.revision));
                 self.respond_http(cx, stream, status, JSON, &text);
             }

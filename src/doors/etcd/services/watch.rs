@@ -370,9 +370,9 @@ impl Watcher for Session {
 
     fn send_events(&mut self, cx: &mut Cx<'_>, number: u64, revision: u64, events: Events<'_>) {
         let Some(watch) = self.conn().watches.by_number.get(&number) else { return };
-        let filters = (watch.no_puts, watch.no_deletions);
+        let WatchState { no_puts, no_deletions, .. } = *watch;
         let apply_filters = move |(is_deletion, bytes)| {
-            let is_filtered = if is_deletion { filters.1 } else { filters.0 };
+            let is_filtered = if is_deletion { no_deletions } else { no_puts };
             (!is_filtered).then_some(bytes)
         };
         self.send_events(cx, number, revision, events.iter().filter_map(apply_filters));

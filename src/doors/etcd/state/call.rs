@@ -23,9 +23,10 @@ pub(crate) struct Call {
     /// Whether the response headers have been sent.
     pub headers_sent: bool,
     /// Whether the client may compress messages with gzip.
-    pub is_compressed: bool,
-    /// The authenticated user, or 0. While `token` awaits its lookup, all input of the call is buffered.
+    pub accepts_gzip: bool,
+    /// The authenticated user, or 0.
     pub user: u32,
+    /// The auth token, while its user is looked up. The call buffers all input meanwhile.
     pub token: Option<Vec<u8>>,
     /// Whether the client has half-closed the stream.
     pub is_half_closed: bool,
@@ -67,7 +68,7 @@ pub(crate) enum Phase {
     Recipe(Box<Recipe>),
     /// The caller has passed the permission check. The call awaits the members' names and client URLs.
     Authorized,
-    /// The call awaits the leader's verdict on a membership change.
+    /// The call awaits the leader's response to a membership change.
     MemberChange(Box<PendingChange>),
 }
 

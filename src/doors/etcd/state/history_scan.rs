@@ -26,9 +26,11 @@ pub struct HistoryScan {
 }
 
 pub enum HistoryPass {
+    /// A hash at the given revision.
     Hash(HashKv, u64),
     /// The first walk of a snapshot computes the file's layout.
     Plan(Box<SnapshotExport>, Box<LayoutPlanner>),
+    /// The second walk writes the file. The number counts the bytes that are still to be sent.
     Write(Box<SnapshotExport>, Box<Writer>, u64),
     /// A placeholder while the pass is moved out.
     Empty,

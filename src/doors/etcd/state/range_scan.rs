@@ -54,7 +54,9 @@ pub struct RangeScan {
 pub enum Pass {
     /// Sends each part as a piece of one JSON object.
     Json,
+    /// Computes the length of a gRPC response.
     Measure,
+    /// Sends the response that `Measure` has measured.
     Write,
     /// Sends each part as one message of a `RangeStream`.
     Stream,
@@ -151,11 +153,13 @@ impl RangeScan {
         });
         if let Some(count_from) = count_from {
             let range = remaining_range(&self.key, &self.end, is_descending, Some(&count_from));
-            let remainder = view.count(range, &self.params, &mut budget);
-            count += remainder.0;
-            next_key = remainder.1;
+            let (counted, resume_key) = view.count(range, &self.params, &mut budget);
+            count += counted;
+            next_key = resume_key;
         }
-        (self.count, self.returned_count, self.has_more) = (count, returned_count, has_more);
+        self.count = count;
+        self.returned_count = returned_count;
+        self.has_more = has_more;
         self.resume_key = overflow_key.or(next_key);
         self.resume_key.is_none()
     }
@@ -169,8 +173,11 @@ impl RangeScan {
             sorted.add(&options, record, &encoded)
         });
         if is_last {
-            (self.is_sorting, self.view, self.returned_count) = (false, None, 0);
-            (self.encoded_len, self.has_more) = (sorted.encoded_len as u64, sorted.added_count > options.records_max());
+            self.is_sorting = false;
+            self.view = None;
+            self.returned_count = 0;
+            self.encoded_len = sorted.encoded_len as u64;
+            self.has_more = sorted.added_count > options.records_max();
         }
         self.sorted = sorted;
     }

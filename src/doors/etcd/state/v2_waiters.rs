@@ -99,7 +99,7 @@ mod tests {
         while let Some((_, stream)) = waiters.pop_woken() {
             streams.push(stream);
             waiters.add(("/a".into(), true, CONN_MIN, stream)); // The watch registers again.
-            assert!(streams.len() < 20, "for ever");
+            assert!(streams.len() < 20, "a change wakes the same watch again");
         }
         assert!(!waiters.has_woken());
         streams.sort_unstable();
@@ -111,7 +111,7 @@ mod tests {
     fn a_change_wakes_only_matching_waiters() {
         assert_eq!(woken_streams(b"\0/a/b"), [1, 3, 5]);
         assert_eq!(woken_streams(b"\0/a"), [1, 3, 4]);
-        assert_eq!(woken_streams(b"\x01/a"), [1, 3, 4, 5, 6], "a directory goes with all that lies in it");
+        assert_eq!(woken_streams(b"\x01/a"), [1, 3, 4, 5, 6], "deleting a directory wakes the watches below it");
         assert_eq!(woken_streams(b"\0/a/_b/c"), [0u32; 0]);
         assert_eq!(woken_streams(b"\0/_x"), [0u32; 0]);
     }

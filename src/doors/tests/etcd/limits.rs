@@ -1,6 +1,7 @@
 //! Tests of requests at the largest sizes that the protocol allows.
 
-use quorate_wire::protobuf::{put_bytes, put_message, put_number};
+use quorate_wire::etcd::MemberAddRequest;
+use quorate_wire::protobuf::{Message, put_bytes, put_message, put_number};
 
 use super::{Client, world};
 
@@ -30,6 +31,16 @@ fn a_name_that_no_table_can_hold_is_rejected() {
         let (_, code, text) = client.call(&mut world, &format!("/etcdserverpb.Auth/{method}"), &message);
         assert_eq!((code, &text[..]), TOO_LARGE, "{method}");
     }
+}
+
+/// Each empty URL takes two bytes in the request, and would take 24 after decoding.
+#[test]
+fn a_request_with_very_many_fields_is_rejected() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 1);
+    let request = MemberAddRequest { peer_urls: vec![String::new(); 100_000], is_learner: false };
+    let (_, code, text) = client.call(&mut world, "/etcdserverpb.Cluster/MemberAdd", &request.encode_to_vec());
+    assert_eq!((code, &text[..]), TOO_LARGE);
 }
 
 /// A transaction returns its complete result or an error, never a partial result.

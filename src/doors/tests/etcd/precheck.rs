@@ -6,7 +6,7 @@ use quorate_realms::Status;
 use quorate_realms::core::OpenSession;
 use quorate_realms::kv::ops::{Op, Put};
 use quorate_wire::client::GrpcEvent;
-use quorate_wire::protobuf::{bytes_field, number_in, put_number};
+use quorate_wire::protobuf::{bytes_field, number_in, put_field, put_number};
 
 use super::resource_usage::{encode_pair, publish_auth_enabled};
 use super::users::enable_auth;
@@ -101,6 +101,17 @@ fn renewals_stay_in_order_behind_a_precheck() {
         assert!(events.iter().filter_map(lease).eq(1..=3) && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _))));
         root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &encode_pair(b"ann", b"writer"));
     }
+}
+
+/// Regression: an empty `hashedPassword` in the request created a user without a password.
+#[test]
+fn an_empty_hash_does_not_replace_the_password() {
+    let (mut world, mut root, _) = world_with_users();
+    let (mut request, mut out) = (encode_pair(b"bob", b"secret"), Vec::new());
+    put_field(&mut request, 4, b"");
+    root.grpc.call(&mut out, "/etcdserverpb.Auth/UserAdd", &request);
+    root.exchange(&mut world, &out);
+    assert!(world.password_worker.has_tasks());
 }
 
 #[test]

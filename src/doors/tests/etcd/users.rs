@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_doors::etcd::CLIENT_LISTENER;
-use quorate_doors::etcd::{Config, Jwt, TokenOptions};
+use quorate_doors::etcd::{Config, Jwt, JwtOptions};
 use quorate_wire::client::GrpcEvent;
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_frame_header};
@@ -126,7 +126,7 @@ fn put_with_token(world: &mut World, client: &mut Client, token: &[u8]) -> (u8, 
 
 #[test]
 fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
-    let options = TokenOptions::parse("jwt,sign-method=HS256,priv-key=f").unwrap().unwrap();
+    let options = JwtOptions::parse("jwt,sign-method=HS256,priv-key=f").unwrap().unwrap();
     let new_signer = |secret: &[u8]| Arc::new(Jwt::new(&options, None, Some(secret), || 1_000).unwrap());
     let mut world = world_with_config(Config { jwt: Some(new_signer(b"secret")), ..Config::default() });
     enable_auth(&mut world);

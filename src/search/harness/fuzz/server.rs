@@ -191,7 +191,7 @@ fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordW
         etcd::Config { has_v2: true, progress_interval: Nanos::from_millis(5000), ..etcd::Config::default() };
     if options.has(ALTERNATIVE) {
         let tokens =
-            etcd::TokenOptions::parse("jwt,sign-method=HS256,priv-key=key").ok().flatten().expect("valid options");
+            etcd::JwtOptions::parse("jwt,sign-method=HS256,priv-key=key").ok().flatten().expect("valid options");
         config.jwt = Some(etcd::Jwt::new(&tokens, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
         (config.jwt_options, config.client_urls) = (Some(tokens), Some("http://127.0.0.1:2379".into()));
     }
