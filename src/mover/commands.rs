@@ -5,8 +5,9 @@ use quorate_realms::kv::move_state::{MOVE_LEVEL, MoveOp, Phase};
 use quorate_realms::kv::ops::AuthSnapshot;
 use quorate_wire::etcd::{Member, MemberListRequest, rpc};
 
+use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;
-use crate::shared::{Result, Shared, join_all, ms};
+use crate::shared::{Shared, join_all, ms};
 use crate::source::MemberStatus;
 use crate::{fence, leader, leases, load, report, switch, verification};
 
@@ -30,7 +31,7 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
             shared.wait_until(|| shared.leader.borrow().owner != 0).await;
             drop(shared.copy_lock.lock(shared).await);
         };
-        shared.timeout(ms(5000), claimed).await.ok_or("this node has not taken over the move yet; try again")?;
+        shared.timeout(ms(5000), claimed).await.ok_or(Error::NotClaimed)?;
     }
     let phase = shared.move_state().phase;
     match (command, phase) {
@@ -46,19 +47,12 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
         }
         (MoveCommand::Finish { detach: false }, Phase::Leading) => finish(shared).await?,
         (MoveCommand::Finish { detach: true }, Phase::Loading | Phase::Following) => detach(shared).await?,
-        (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => {
-            return Err(
-                "etcd is still the primary: switch first, or pass --detach to end the move with two separate clusters"
-                    .into(),
-            );
-        }
+        (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => return Err(Error::NotSwitched),
         (MoveCommand::Compare { sample_interval }, _) if phase != Phase::None => {
             _ = shared.commit(&MoveOp::SetSampling { sample_interval }).await?
         }
-        (_, Phase::None) => return Err("no move has been started; run `quorate move start`".into()),
-        _ => {
-            return Err(format!("this step is not possible while this cluster is {}", report::phase_name(phase)));
-        }
+        (_, Phase::None) => return Err(Error::NotStarted),
+        _ => return Err(Error::WrongPhase(report::phase_name(phase))),
     }
     Ok(None)
 }
@@ -78,7 +72,7 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     let Some((first_voter, MemberStatus { cluster_id, .. })) =
         reachable.iter().find(|(_, status)| !status.is_learner).cloned()
     else {
-        return Err(problems.join("\n"));
+        return Err(Error::Blocked(problems));
     };
     let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
     for (member, status) in reachable.iter().filter(|(_, status)| !status.is_learner) {
@@ -124,7 +118,7 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     if state.phase == Phase::None && (view.revision > 1 || view.leases > 0 || view.auth_revision > 1) {
         problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
     }
-    if problems.is_empty() { Ok(cluster_id) } else { Err(problems.join("\n")) }
+    if problems.is_empty() { Ok(cluster_id) } else { Err(Error::Blocked(problems)) }
 }
 
 async fn start(shared: &Shared, restart: bool) -> Result<()> {
@@ -152,7 +146,7 @@ async fn finish(shared: &Shared) -> Result<()> {
 /// Ends the move while etcd is the primary. Keeps the local copy if it is complete, and removes it otherwise.
 async fn detach(shared: &Shared) -> Result<()> {
     if shared.move_state().is_sealed {
-        return Err("etcd is still sealed from the last switch; try again when it responds".into());
+        return Err(Error::StillSealed);
     }
     if let Ok(member) = shared.best_member() {
         let fences = shared.move_state().fences;

@@ -17,7 +17,7 @@ pub struct Config {
 
 impl Endpoint {
     /// Parses a client URL. `is_tls` is the default for a URL without a scheme.
-    pub fn parse(url: &str, is_tls: bool) -> Result<Endpoint, String> {
+    fn parse(url: &str, is_tls: bool) -> Result<Endpoint, ConfigError> {
         let (is_tls, address) = match url.trim().trim_end_matches('/').split_once("://") {
             Some(("http", address)) => (false, address),
             Some(("https", address)) => (true, address),
@@ -26,7 +26,9 @@ impl Endpoint {
         };
         match Member::is_valid_address(address) {
             true => Ok(Endpoint { address: address.to_owned(), is_tls }),
-            false => Err(format!("{url:?} is not a client URL such as http://10.0.0.1:2379")),
+            false => {
+                Err(config_error("move-servers", format!("{url:?} is not a client URL such as http://10.0.0.1:2379")))
+            }
         }
     }
 
@@ -51,8 +53,7 @@ impl Config {
                 ));
             }
         }
-        let servers: Result<Vec<_>, _> = servers.iter().map(|url| Endpoint::parse(url, has_tls)).collect();
-        let servers = servers.map_err(|error| config_error("move-servers", error))?;
+        let servers = servers.iter().map(|url| Endpoint::parse(url, has_tls)).collect::<Result<Vec<_>, _>>()?;
         if !has_tls && servers.iter().any(|server| server.is_tls) {
             return Err(config_error("move-tls-ca", "name the CA of etcd's certificates, because a URL uses https"));
         }

@@ -14,8 +14,9 @@ use quorate_wire::etcd::{
     AuthUserGrantRoleRequest, EmptyRequest, UserAddOptions, rpc,
 };
 
+use crate::error::{Error, Result};
 use crate::leases;
-use crate::shared::{Result, Shared, ms};
+use crate::shared::{Shared, ms};
 use crate::source::SEAL_USER;
 
 /// A fence's alarm uses the member id `FENCE_ID_BASE` plus the fence number. The upper 32 bits spell "quor".
@@ -34,7 +35,7 @@ pub async fn raise(shared: &Shared, member: usize, number: u64) -> Result<u64> {
     let response = call_alarm(shared, member, AlarmAction::Activate, FENCE_ID_BASE + number).await?;
     match response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + number) {
         true => Ok(response.header.unwrap_or_default().revision),
-        false => Err("etcd has not confirmed the alarm".into()),
+        false => Err(Error::FenceUnconfirmed),
     }
 }
 

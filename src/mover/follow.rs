@@ -7,8 +7,9 @@ use quorate_realms::kv::KeyChange;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
 use quorate_wire::etcd::{WatchResponse, rpc};
 
+use crate::error::{Error, Result};
 use crate::load::{self, ChangeBatcher};
-use crate::shared::{Result, Shared, ms};
+use crate::shared::{Shared, ms};
 use crate::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
 use crate::translate::event_record;
 use crate::{fence, leases};
@@ -63,8 +64,8 @@ pub async fn run(shared: &Shared) {
 async fn watch(shared: &Shared, member: usize) -> Result<()> {
     // Invalidate the last verification, because etcd may have been restored from a backup since the last watch.
     shared.leader.borrow_mut().restart_count += 1;
-    let (revision, _) =
-        (shared.commit(&MoveOp::ClearVerification).await?.revision, shared.source_revision(member).await?);
+    let revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
+    shared.source_revision(member).await?; // The linearizable read makes the member catch up, and logs in if necessary.
     // The position of the last proposed command: a complete revision, and the number of changes beyond it.
     let mut position = (revision, shared.move_state().partial_changes);
     shared.leader.borrow_mut().resume_revision = revision + u64::from(position.1 > 0);
@@ -81,8 +82,8 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             std::future::pending().await
         };
         let response =
-            or(async { Ok::<_, String>(shared.next_message::<WatchResponse>(&call).await?) }, proposal_failure).await?;
-        let response = response.ok_or_else(|| format!("{} has ended the watch", call.url))?;
+            or(async { Ok::<_, Error>(shared.next_message::<WatchResponse>(&call).await?) }, proposal_failure).await?;
+        let response = response.ok_or_else(|| Error::WatchEnded(call.url.clone()))?;
         if response.compact_revision != 0 {
             tracing::warn!(
                 "move: etcd has compacted revision {} before it was copied, so it is loaded again",
@@ -92,7 +93,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             return shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop);
         }
         if response.canceled {
-            return Err(format!("{} has cancelled the watch: {}", call.url, response.cancel_reason.escape_debug()));
+            return Err(Error::WatchCancelled { url: call.url.clone(), reason: response.cancel_reason });
         }
         if response.created {
             shared.leader.borrow_mut().watch_member = Some(member);
@@ -103,7 +104,8 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
                 (complete_revision, next_position) = (next_position.0, (record.mod_revision, 0));
             }
             if record.mod_revision != next_position.0 {
-                return Err(format!("{} sent revision {} after {complete_revision}", call.url, record.mod_revision));
+                let url = call.url.clone();
+                return Err(Error::RevisionGap { url, revision: record.mod_revision, previous: complete_revision });
             }
             let change = KeyChange::new((record.mod_revision, next_position.1), record);
             // The watch restarts at the beginning of a revision, so skip the changes that the copy already has.
@@ -132,13 +134,13 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
             let (old_position, start) = (position(), shared.now());
             shared.sleep(STALL_MAX).await;
             if position() == old_position && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start) {
-                return Err("the watch has delivered no changes, although etcd is ahead".to_owned());
+                return Err(Error::WatchStalled);
             }
         }
     };
     let member_lost = async {
         shared.wait_until(|| shared.usable_members().all(|other| other != member)).await;
-        Err(format!("{} does not respond, or has no leader", shared.config.servers[member].url()))
+        Err(Error::MemberLost(shared.config.servers[member].url()))
     };
     or(stalled, member_lost).await
 }
@@ -146,7 +148,7 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
 /// Measures how long the copy needs to reach etcd's current revision.
 async fn measure_lag(shared: &Shared) -> Result<()> {
     let local_revision = shared.view().revision;
-    let revision = async { Ok::<_, String>(shared.source_revision(shared.best_member()?).await?) }.await;
+    let revision = async { Ok::<_, Error>(shared.source_revision(shared.best_member()?).await?) }.await;
     let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
     if revision < local_revision {
         let failure =
@@ -185,13 +187,13 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
             shared
                 .timeout(CALL_TIMEOUT, shared.wait_until(|| shared.view().revision >= revision))
                 .await
-                .ok_or("the copy is behind")?;
+                .ok_or(Error::CopyBehind)?;
             shared.commit(&MoveOp::Compact { revision }).await?;
             shared.wait_until(|| shared.view().compacted >= revision).await;
             return Ok(());
         }
     }
-    Err(format!("{} has not reported its compaction revision", call.url))
+    Err(Error::NoCompactRevision(call.url.clone()))
 }
 
 /// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because the

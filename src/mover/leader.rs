@@ -6,7 +6,8 @@ use quorate_base::Nanos;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
 use tracing::Instrument;
 
-use crate::shared::{LeaderState, Result, Shared, ms};
+use crate::error::{Error, Result};
+use crate::shared::{LeaderState, Shared, ms};
 use crate::{commands, fence, follow, leases, load, reverse_replication, verification};
 
 /// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
@@ -38,10 +39,10 @@ pub async fn run(shared: &Shared) {
         let epoch = shared.wait_for(|| shared.view().leader_epoch).await;
         let leadership_lost = async {
             shared.wait_until(|| shared.view().leader_epoch != Some(epoch)).await;
-            Err("this node is no longer the leader".to_owned())
+            Err(Error::LeadershipLost)
         };
         if let Err(error) = or(leadership_lost, run_as_leader(shared)).await {
-            shared.mailbox.abort(&error);
+            shared.mailbox.abort(error);
         }
         shared.leader.take();
         shared.sleep(ms(20)).await;
@@ -57,12 +58,12 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
         }
         let claim_lost = async {
             shared.wait_until(|| shared.leader.borrow().owner == 0).await;
-            Err("another node has taken over the move".to_owned())
+            Err(Error::ClaimLost)
         };
         let renewals = shared.run_periodically("renewing etcd's leases", ms(20), async || {
             // The scan for due leases takes linear time, so scan less often if there are many leases.
             let lease_count =
-                shared.leader.borrow().lease_renewals.as_ref().map_or(0, |lease_count| lease_count.len() as u64);
+                shared.leader.borrow().lease_renewals.as_ref().map_or(0, |renewals| renewals.len() as u64);
             shared.sleep(Nanos(lease_count * 500)).await;
             leases::renew_due(shared).await
         });
@@ -92,14 +93,14 @@ async fn run_modes(shared: &Shared) {
             let leader = &mut *shared.leader.borrow_mut();
             let LeaderState { owner, is_paused, restart_count, lease_sync_requests, .. } = *leader;
             let lease_renewals = leader.lease_renewals.take().filter(|_| current == Mode::ReverseReplicating);
-            let lags = std::mem::take(&mut leader.lag_history);
+            let lag_history = std::mem::take(&mut leader.lag_history);
             *leader = LeaderState {
                 owner,
                 is_paused,
                 restart_count: restart_count + 1,
                 lease_sync_requests,
                 lease_renewals,
-                lag_history: lags,
+                lag_history,
                 ..LeaderState::default()
             };
         }

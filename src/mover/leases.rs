@@ -11,7 +11,8 @@ use quorate_wire::etcd::{
 };
 use quorate_wire::protobuf::Message;
 
-use crate::shared::{Result, Shared, join_all, ms};
+use crate::error::{Error, Result};
+use crate::shared::{Shared, join_all, ms};
 use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of lease calls in flight.
@@ -104,15 +105,15 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
     if due.is_empty() {
         return Ok(());
     }
-    let renewed = renew(shared, shared.best_member()?, &due).await;
-    for (lease, ttl_s) in &renewed.0 {
+    let (renewed, result) = renew(shared, shared.best_member()?, &due).await;
+    for (lease, ttl_s) in &renewed {
         if let Some(due) =
             shared.leader.borrow_mut().lease_renewals.as_mut().and_then(|renewals| renewals.get_mut(lease))
         {
             *due = if *ttl_s == 0 { Nanos::MAX } else { now.plus(Nanos(ttl_s.saturating_mul(1_000_000_000) / 4)) };
         }
     }
-    renewed.1
+    result
 }
 
 /// Renews leases on etcd. Returns the id and TTL from each response, and the first error. A TTL of 0 means that the lease has
@@ -158,7 +159,7 @@ pub async fn grant(shared: &Shared, member: usize, view: &ReadView, leases: impl
             .await
             .or_else(|failure| failure.ignore("lease already exists"))?;
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().insert(*lease, shared.now().plus(ms(500)));
-        Ok::<_, String>(())
+        Ok::<_, Error>(())
     };
     for chunk in Vec::from_iter(missing).chunks(CALLS_MAX) {
         join_all(chunk.iter().map(grant)).await.into_iter().collect::<Result<()>>()?;
@@ -181,7 +182,7 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         let request = LeaseId { id: *lease };
         shared.call(member, rpc::LEASE_REVOKE, &request).await.or_else(|failure| failure.ignore("lease not found"))?;
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().remove(lease);
-        Ok::<_, String>(())
+        Ok::<_, Error>(())
     };
     for chunk in revoked.chunks(CALLS_MAX) {
         join_all(chunk.iter().map(revoke)).await.into_iter().collect::<Result<()>>()?;

@@ -18,11 +18,12 @@
 //! | `leases`, `fence`, `verification` | parts that both directions share |
 //! | `relay`, `translate`, `compare` | on every node: forward client requests to etcd |
 //! | `source`, `links` | etcd's members, and the connections to them |
-//! | `shared`, `config` | the shared state, timers, and commands for the log |
+//! | `shared`, `config`, `error` | the shared state, timers, and commands for the log |
 
 mod commands;
 mod compare;
 mod config;
+mod error;
 mod fence;
 mod follow;
 mod leader;
@@ -51,7 +52,7 @@ use std::task::{Context, Waker};
 pub use config::{Config, Endpoint};
 use futures_lite::future::or;
 pub use links::{IoRequest, LinkId};
-pub use mailbox::{Mailbox, MoveCommand};
+pub use mailbox::{CommandError, Mailbox, MoveCommand};
 use quorate_base::Nanos;
 use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
 pub use shared::Services;

@@ -9,6 +9,7 @@ use quorate_base::Nanos;
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 
 use crate::config::Config;
+use crate::error::CallError;
 use crate::shared::ms;
 
 pub type LinkId = u64;
@@ -17,7 +18,7 @@ pub type LinkId = u64;
 const UNREAD_BYTES_MAX: usize = 8 << 20;
 /// The maximum total size of the partly received responses to writes on one connection. Beyond it, the call with the largest
 /// response fails.
-const RESULTS_MAX: usize = 16 << 20;
+const WRITE_RESPONSES_MAX: usize = 16 << 20;
 /// A connection that has been silent for this long is closed when a call on it times out.
 const SILENCE_MAX: Nanos = ms(2500);
 
@@ -40,23 +41,9 @@ pub enum IoRequest {
     },
 }
 
-/// The error of a failed call.
-#[derive(Clone, Debug)]
-pub struct CallError {
-    pub url: Rc<str>,
-    /// The server's message, or a description of the broken connection.
-    pub text: String,
-}
-
-impl From<CallError> for String {
-    fn from(error: CallError) -> String {
-        format!("{}: {}", error.url, error.text)
-    }
-}
-
 #[derive(Default)]
 struct CallInput {
-    /// Whether the call is a write. A client can make the response to a write very large, so it counts against `RESULTS_MAX`.
+    /// Whether the call is a write. A client can make the response to a write very large, so it counts against `WRITE_RESPONSES_MAX`.
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
     bytes: usize,
@@ -101,14 +88,14 @@ pub struct Call {
 }
 
 impl Link {
-    /// Cancels the write with the largest partial response if such responses together exceed `RESULTS_MAX`. Returns the event
+    /// Cancels the write with the largest partial response if such responses together exceed `WRITE_RESPONSES_MAX`. Returns the event
     /// that fails that call.
     fn cancel_largest_write(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
         let writes = self.calls.iter().filter(|(_, input)| input.borrow().is_write);
         let sizes = writes.map(|(stream, _)| (grpc.buffered(*stream), *stream));
-        if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= RESULTS_MAX {
+        if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= WRITE_RESPONSES_MAX {
             return None;
         }
         let (_, stream) = sizes.max()?;
@@ -162,7 +149,7 @@ impl Links {
             inner.servers[server].2 = Some(id);
         }
         let Some(Link { grpc: Some(grpc), out, .. }) = inner.by_id.get_mut(&id) else {
-            unreachable!("it was just found")
+            unreachable!("the link was found or created above")
         };
         grpc.authority.clone_from(&inner.servers[server].1);
         spec.token.clone_into(&mut grpc.token);
@@ -188,7 +175,7 @@ impl Links {
     }
 
     fn register_call(&mut self, links: &Rc<RefCell<Links>>, id: LinkId, stream: u32) -> Call {
-        let (link, input) = (self.by_id.get_mut(&id).expect("it was just found"), Rc::default());
+        let (link, input) = (self.by_id.get_mut(&id).expect("the link was found or created above"), Rc::default());
         link.calls.insert(stream, Rc::clone(&input));
         Call { links: links.clone(), link: id, stream, url: self.servers[link.server].0.clone(), input }
     }
@@ -317,7 +304,8 @@ mod tests {
         let mut data = Vec::new();
         put_frame_header(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge.stream);
         data.extend([0x7f; frame::SIZE_MAX]);
-        (0..=RESULTS_MAX / frame::SIZE_MAX).for_each(|_| links.borrow_mut().on_bytes(Nanos(0), huge.link, &data));
+        (0..=WRITE_RESPONSES_MAX / frame::SIZE_MAX)
+            .for_each(|_| links.borrow_mut().on_bytes(Nanos(0), huge.link, &data));
         assert!(matches!((huge.take_result(), other.take_result()), (Some(Err(_)), None)));
     }
 }

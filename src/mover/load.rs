@@ -10,8 +10,9 @@ use quorate_realms::kv::ops::{KEY_MAX, reply_flag};
 use quorate_realms::kv::{KeyChange, put_change};
 use quorate_wire::etcd::{EmptyRequest, SnapshotResponse, rpc};
 
+use crate::error::{Error, Result};
 use crate::leases;
-use crate::shared::{CommitReply, Result, Shared, ms};
+use crate::shared::{CommitReply, Shared, ms};
 use crate::snapshot::{self, ChecksumVerifier, Spool};
 
 /// The size limits of one command, which keep its apply turn short. A single change may exceed `BYTES_MAX`.
@@ -34,15 +35,11 @@ impl<'a> ChangeBatcher<'a> {
     /// Whether the collected changes must be proposed before `key_change` is added. Fails if the change is too large for any
     /// command.
     pub fn is_full_for(&self, key_change: &KeyChange<'_>) -> Result<bool> {
-        let (key, bytes) = (key_change.record.key, key_change.record.key.len() + key_change.record.value.len());
-        if key.len() > KEY_MAX || bytes > CHANGE_BYTES_MAX {
-            return Err(format!(
-                "revision {} has a key of {} bytes with a value of {}. The limits are {KEY_MAX} and \
-                 {CHANGE_BYTES_MAX} bytes: delete it, and compact etcd",
-                key_change.revision.0,
-                key.len(),
-                key_change.record.value.len()
-            ));
+        let (key_bytes, value_bytes) = (key_change.record.key.len(), key_change.record.value.len());
+        let bytes = key_bytes + value_bytes;
+        if key_bytes > KEY_MAX || bytes > CHANGE_BYTES_MAX {
+            let revision = key_change.revision.0;
+            return Err(Error::ChangeTooLarge { revision, key_bytes, value_bytes, limit: CHANGE_BYTES_MAX });
         }
         Ok(self.count >= CHANGES_MAX || self.count > 0 && self.changes.len() + bytes > BYTES_MAX)
     }
@@ -87,10 +84,10 @@ pub async fn run(shared: &Shared) -> Result<()> {
     let (mut database, length) = download(shared, shared.best_member()?).await?;
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
-    leases::commit(shared, &snapshot::read_leases(&mut database).map_err(read_error)?).await?;
+    leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
     let (mut batch, mut revision, mut bytes) = (ChangeBatcher::default(), 1, 0);
-    if let Some(mut changes) = database.bucket(records::KEY).map_err(read_error)? {
-        while let Some(change) = changes.next_record(Change::decode).map_err(read_error)? {
+    if let Some(mut changes) = database.bucket(records::KEY)? {
+        while let Some(change) = changes.next_record(Change::decode)? {
             revision = change.revision.main.max(revision);
             let key_change = snapshot::to_key_change(&change);
             if batch.is_full_for(&key_change)? {
@@ -105,7 +102,7 @@ pub async fn run(shared: &Shared) -> Result<()> {
     }
     batch.propose(shared, |changes| MoveOp::Load { changes }).await?;
     batch.wait_for_pending(0).await?;
-    let compacted = snapshot::read_compact_revision(&mut database).map_err(read_error)?;
+    let compacted = snapshot::read_compact_revision(&mut database)?;
     shared.commit(&MoveOp::Loaded { revision, compacted }).await?;
     Ok(())
 }
@@ -116,38 +113,30 @@ pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
 }
 
 async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) -> Result<()> {
-    let command =
-        MoveOp::SetAuth { users: snapshot::read_users(database).map_err(read_error)?, secret: shared.random_bytes() };
+    let command = MoveOp::SetAuth { users: snapshot::read_users(database)?, secret: shared.random_bytes() };
     if command.encode(0).len() > CHANGE_BYTES_MAX {
-        return Err(format!(
-            "etcd's users and roles take more than {CHANGE_BYTES_MAX} bytes; use `quorate import etcd`"
-        ));
+        return Err(Error::UsersTooLarge { limit: CHANGE_BYTES_MAX });
     }
     shared.commit(&command).await.map(drop)
 }
 
 /// Downloads a snapshot that contains all writes acknowledged so far. Also returns its size.
 async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
-    let spool_error = |error| format!("the snapshot cannot be stored in the data directory: {error}");
     // A snapshot reflects only the member's local state, so a linearizable read first makes the member catch up.
     shared.source_revision(member).await?;
     let (mut spool, mut checksum) =
-        ((shared.services.create_spool)().map_err(spool_error)?, ChecksumVerifier::default());
+        ((shared.services.create_spool)().map_err(Error::Spool)?, ChecksumVerifier::default());
     let call = shared.open_stream(member, rpc::SNAPSHOT, &EmptyRequest {});
     while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
         shared.next_message_within(&call, ms(10_000)).await?
     {
-        spool.append(&blob).map_err(spool_error)?;
+        spool.append(&blob).map_err(Error::Spool)?;
         checksum.update(&blob);
         shared.leader.borrow_mut().load_progress = ("downloading", spool.length(), spool.length() + remaining_bytes);
     }
     if !checksum.is_valid() {
-        return Err(format!("the snapshot from {} does not match its checksum", call.url));
+        return Err(Error::SnapshotChecksum(call.url.clone()));
     }
     let length = spool.length();
-    Ok((Database::open(spool).map_err(read_error)?, length))
-}
-
-fn read_error(error: quorate_bolt::Error) -> String {
-    format!("etcd's snapshot cannot be read: {error}")
+    Ok((Database::open(spool)?, length))
 }

@@ -5,6 +5,23 @@ use std::sync::{Mutex, MutexGuard};
 use quorate_base::Nanos;
 use serde_json::{Value, json};
 
+use crate::error::{Error, Result};
+
+/// The reason why a command is not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CommandError {
+    #[error("the steps are check, start, rehearse, switch, back, finish and compare")]
+    UnknownStep,
+    #[error("max-pause-ms: a number from 1 to 4000")]
+    InvalidPause,
+    #[error("one-in: a number, or 0 to stop")]
+    InvalidSampleInterval,
+    #[error("this node is not the leader; try again")]
+    NotLeader,
+    #[error("another step of the move is in progress; see `quorate move status`")]
+    Busy,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveCommand {
     Check,
@@ -41,12 +58,12 @@ impl MoveCommand {
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
 
     /// Parses the name and the query of an admin request.
-    pub fn parse(name: &str, query: &str) -> Result<MoveCommand, String> {
+    pub fn parse(name: &str, query: &str) -> Result<MoveCommand, CommandError> {
         let has_flag = |word| query.split('&').any(|param| param == word);
         let pause_max = match query.split('&').find_map(|param| param.strip_prefix("max-pause-ms=")).map(str::parse) {
             None => MoveCommand::PAUSE_MAX,
             Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
-            Some(_) => return Err("max-pause-ms: a number from 1 to 4000".into()),
+            Some(_) => return Err(CommandError::InvalidPause),
         };
         Ok(match name {
             "check" => MoveCommand::Check,
@@ -61,9 +78,9 @@ impl MoveCommand {
             "finish" => MoveCommand::Finish { detach: has_flag("detach") },
             "compare" => {
                 let sample_interval = query.strip_prefix("one-in=").and_then(|number| number.parse().ok());
-                MoveCommand::Compare { sample_interval: sample_interval.ok_or("one-in: a number, or 0 to stop")? }
+                MoveCommand::Compare { sample_interval: sample_interval.ok_or(CommandError::InvalidSampleInterval)? }
             }
-            _ => return Err("the steps are check, start, rehearse, switch, back, finish and compare".into()),
+            _ => return Err(CommandError::UnknownStep),
         })
     }
 }
@@ -93,17 +110,17 @@ impl Mailbox {
         self.state.lock().expect("the lock is not poisoned")
     }
 
-    /// Submits a command. The report shows its progress and `id` in the JSON field `order`.
-    pub fn submit(&self, command: MoveCommand, id: u32) -> Result<(), &'static str> {
+    /// Submits a command. The report shows its progress and `id` in the JSON field `command`.
+    pub fn submit(&self, command: MoveCommand, id: u32) -> Result<(), CommandError> {
         let mut state = self.lock();
         if !state.is_leader {
-            return Err("this node is not the leader; try again");
+            return Err(CommandError::NotLeader);
         }
         if state.progress["done"] == false {
-            return Err("another step of the move is in progress; see `quorate move status`");
+            return Err(CommandError::Busy);
         }
-        (state.pending_command, state.progress) =
-            (Some(command), json!({ "id": id, "steps": [], "notes": [], "done": false }));
+        state.pending_command = Some(command);
+        state.progress = json!({ "id": id, "steps": [], "notes": [], "done": false });
         drop(state);
         (self.wake_mover)();
         Ok(())
@@ -144,19 +161,19 @@ impl Mailbox {
     }
 
     /// Completes the current command. On success, `result` holds the duration of the write pause, if there was one.
-    pub(crate) fn finish(&self, result: Result<Option<Nanos>, String>) {
+    pub(crate) fn finish(&self, result: Result<Option<Nanos>>) {
         let command = &mut self.lock().progress;
         command["done"] = true.into();
         match result {
             Ok(pause) => command["pause_ms"] = pause.map(|pause| pause.0.div_ceil(1_000_000)).into(),
-            Err(error) => command["error"] = error.into(),
+            Err(error) => command["error"] = error.to_string().into(),
         }
     }
 
     /// Fails the command in progress, if any.
-    pub(crate) fn abort(&self, reason: &str) {
+    pub(crate) fn abort(&self, error: Error) {
         if self.take_command().is_some() || self.lock().progress["done"] == false {
-            self.finish(Err(format!("{reason}; see `quorate move status` for what has taken effect")));
+            self.finish(Err(Error::Interrupted(error.into())));
         }
     }
 }

@@ -12,7 +12,7 @@ use quorate_realms::reply::Status;
 use quorate_wire::etcd::{LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc};
 use quorate_wire::protobuf::Message;
 
-use crate::links::CallError;
+use crate::error::CallError;
 use crate::shared::{Shared, ms};
 use crate::translate::{self, build_reply, put_u64s};
 
@@ -148,8 +148,9 @@ impl Relay<'_> {
 
     async fn renew(&self) -> Result<RelayResult, RelayResult> {
         let words: Vec<u64> = self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
+        // Each renewal is a lease id and the result of its permission check.
         let renewals = words.as_chunks::<2>().0;
-        let permitted = renewals.iter().filter(|[_, verdict]| *verdict != ops::DENIED);
+        let permitted = renewals.iter().filter(|[_, permission]| *permission != ops::DENIED);
         let requests: Vec<Vec<u8>> = permitted.map(|[lease, _]| LeaseId { id: *lease }.encode_to_vec()).collect();
         let responses = match requests.is_empty() {
             true => Vec::new(),
@@ -165,8 +166,9 @@ impl Relay<'_> {
         let responses = responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
         let responses: Vec<_> = responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
         let mut ttls = responses.iter().map(|response| response.ttl.max(0) as u64);
-        let results =
-            renewals.iter().map(|[_, verdict]| if *verdict == ops::DENIED { Some(*verdict) } else { ttls.next() });
+        let results = renewals
+            .iter()
+            .map(|[_, permission]| if *permission == ops::DENIED { Some(*permission) } else { ttls.next() });
         Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.view().revision, |out| {
             put_u64s(out, results.flatten())
         })))

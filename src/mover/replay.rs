@@ -59,6 +59,7 @@ pub struct ReplayRequest {
     /// The revision that etcd must confirm before the request is sent, or 0. It is set if the request's compares alone would let
     /// it execute too early.
     pub required_revision: u64,
+    /// Whether the request has few steps and no nested transactions, so that it may be joined with others.
     is_small: bool,
 }
 
@@ -88,12 +89,14 @@ impl RevisionChanges {
             change.previous.map_or((0, 0, 0), |old| (old.mod_revision, old.create_revision, old.lease));
         let (key, lease) = (change.record.key.to_vec(), if change.is_deletion { lease } else { 0 });
         if self.steps.is_empty() {
-            (self.number, self.first_key, self.revoked_lease) = (change.revision.0, (key.clone(), mod_revision), lease);
+            self.number = change.revision.0;
+            self.first_key = (key.clone(), mod_revision);
+            self.revoked_lease = lease;
         } else if self.revoked_lease != lease {
             self.revoked_lease = 0;
         }
-        (self.deleted_create_revision, self.has_duplicate_key) =
-            (create_revision, self.has_duplicate_key || mod_revision == self.number);
+        self.deleted_create_revision = create_revision;
+        self.has_duplicate_key |= mod_revision == self.number;
         self.steps.push(match change.is_deletion {
             true => Step::Delete(Delete { key, ..Delete::default() }),
             false => Step::Put(Put { key, value: change.record.value.to_vec(), lease: change.record.lease, flags: 0 }),

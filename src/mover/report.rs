@@ -72,7 +72,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         },
     }
     match (shared.best_member(), lag(shared)) {
-        (Err(reason), _) => add(true, reason),
+        (Err(error), _) => add(true, &error.to_string()),
         (_, None) => add(true, "the lag has not been measured yet"),
         (_, Some(lag)) if is_lag_too_high(shared) => {
             add(true, &format!("the lag is {} ms; lower the load", lag.as_millis()))
@@ -136,9 +136,9 @@ pub async fn publish(shared: &Shared) {
             next_sample = shared.now().plus(ms(1000));
         }
         publish_now(shared);
-        let key = || (shared.move_state().phase, shared.view().leader_epoch);
-        let old_key = key();
-        shared.timeout(ms(250), shared.wait_until(|| key() != old_key)).await;
+        let phase_and_epoch = || (shared.move_state().phase, shared.view().leader_epoch);
+        let published = phase_and_epoch();
+        shared.timeout(ms(250), shared.wait_until(|| phase_and_epoch() != published)).await;
     }
 }
 
@@ -185,7 +185,7 @@ fn report(shared: &Shared) -> Value {
     };
     let reasons: Vec<String> =
         command.into_iter().flat_map(|command| find_blockers(shared, command)).map(|blocker| blocker.text).collect();
-    let (blockers, back_blockers) =
+    let (blockers, rollback_blockers) =
         if command == Some(MoveCommand::BACK) { (Vec::new(), reasons) } else { (reasons, Vec::new()) };
     let age_ms =
         state.verification.as_ref().map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
@@ -223,7 +223,7 @@ fn report(shared: &Shared) -> Value {
             "failure": verification.failure,
         })),
         "load": (state.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total })),
-        "rollback": has_switched.then(|| json!({ "possible": state.close_reason.is_none(), "reason": state.close_reason, "blockers": back_blockers })),
+        "rollback": has_switched.then(|| json!({ "possible": state.close_reason.is_none(), "reason": state.close_reason, "blockers": rollback_blockers })),
         "errors": errors.join("\n"),
         "compare": {
             "one_in": state.sample_interval,

@@ -9,9 +9,10 @@ use quorate_realms::kv::ReadView;
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_wire::etcd::{CompactionRequest, rpc};
 
+use crate::error::{Error, Result};
 use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
-use crate::send::{QueuedRequest, ReplicationError, Sender};
-use crate::shared::{Result, Shared, ms};
+use crate::send::{QueuedRequest, Sender};
+use crate::shared::{Shared, ms};
 use crate::{fence, follow, leases, verification};
 
 /// The limits on queued requests that etcd has not confirmed yet.
@@ -33,15 +34,14 @@ pub async fn run(shared: &Shared) {
         }
         fence::lift(shared, member, fences).await
     });
-    let replication = shared.run_periodically("feeding etcd", ms(0), async || {
+    let replication = shared.run_periodically("replicating to etcd", ms(0), async || {
         let member = shared.wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed)).await;
         let (queue, queued_bytes) = Default::default();
         let result = ReverseReplicator { shared, member, queue, queued_bytes }.run().await;
         shared.leader.borrow_mut().replicated_revision = None;
         match result {
-            Err(ReplicationError::Diverged(reason)) => close_rollback(shared, reason).await,
-            Err(ReplicationError::Retryable(reason)) => Err(reason),
-            Ok(()) => Ok(()),
+            Err(Error::Diverged(reason)) => close_rollback(shared, reason).await,
+            result => result,
         }
     });
     let lag = shared.run_periodically("", ms(200), async || {
@@ -82,7 +82,7 @@ struct ReverseReplicator<'a> {
 }
 
 impl ReverseReplicator<'_> {
-    async fn run(&self) -> Result<(), ReplicationError> {
+    async fn run(&self) -> Result<()> {
         let (shared, member) = (self.shared, self.member);
         let fences = shared.move_state().fences;
         fence::lift(shared, member, fences).await?;
@@ -94,7 +94,7 @@ impl ReverseReplicator<'_> {
         shared.leader.borrow_mut().restart_count += 1;
         let local_revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
         if !(replicated..=local_revision).contains(&etcd_revision) {
-            return Err(ReplicationError::Diverged(format!(
+            return Err(Error::Diverged(format!(
                 "etcd is at revision {etcd_revision}, but it should be between {replicated} and {local_revision}"
             )));
         }
@@ -103,7 +103,7 @@ impl ReverseReplicator<'_> {
     }
 
     /// Queues a request for each revision after `last_queued`, and periodically synchronizes leases and compactions.
-    async fn enqueue_loop(&self, mut last_queued: u64) -> Result<(), ReplicationError> {
+    async fn enqueue_loop(&self, mut last_queued: u64) -> Result<()> {
         let (shared, mut guards, mut compacted, mut next_sync_at) = (self.shared, OrderGuards::default(), 0, Nanos(0));
         let is_sync_requested =
             || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.0;
@@ -131,7 +131,7 @@ impl ReverseReplicator<'_> {
                         .or_else(|failure| failure.ignore("has been compacted"))?;
                 }
                 shared.leader.borrow_mut().last_lease_sync = (sync_request, last_queued);
-                shared.clear_error("feeding etcd");
+                shared.clear_error("replicating to etcd");
                 next_sync_at = shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
             }
             drop(view);
@@ -139,12 +139,7 @@ impl ReverseReplicator<'_> {
         }
     }
 
-    async fn enqueue_revisions(
-        &self,
-        view: &ReadView,
-        last_queued: u64,
-        guards: &mut OrderGuards,
-    ) -> Result<(), ReplicationError> {
+    async fn enqueue_revisions(&self, view: &ReadView, last_queued: u64, guards: &mut OrderGuards) -> Result<()> {
         let (shared, mut cursor, mut next_revision) = (self.shared, view.walk_after(last_queued), last_queued + 1);
         let (mut revisions, mut is_done, mut pending) = (Vec::<RevisionChanges>::new(), false, None::<ReplayRequest>);
         while !is_done {
@@ -181,9 +176,9 @@ impl ReverseReplicator<'_> {
         pending.into_iter().for_each(|last| self.push(last));
         match next_revision > view.revision() {
             true => Ok(()),
-            false => Err(ReplicationError::Diverged(format!(
-                "this cluster no longer has the changes of revision {next_revision}"
-            ))),
+            false => {
+                Err(Error::Diverged(format!("this cluster no longer has the changes of revision {next_revision}")))
+            }
         }
     }
 
@@ -193,7 +188,7 @@ impl ReverseReplicator<'_> {
     }
 
     /// Sends the queued requests in order, and removes those that etcd has confirmed.
-    async fn send_loop(&self) -> Result<(), ReplicationError> {
+    async fn send_loop(&self) -> Result<()> {
         let mut sender = Sender::new(self.shared, self.member);
         loop {
             let mut step = || {

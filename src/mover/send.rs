@@ -11,6 +11,7 @@ use quorate_base::Nanos;
 use quorate_wire::etcd::{ResponseOp, TxnResponse, header_revision, rpc};
 use quorate_wire::protobuf::{bytes_field, number_in};
 
+use crate::error::{CallError, Error, Result};
 use crate::links::Call;
 use crate::replay::ReplayRequest;
 use crate::shared::{Shared, ms};
@@ -18,19 +19,6 @@ use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of calls in flight.
 const CALLS_MAX: usize = 256;
-
-pub enum ReplicationError {
-    /// etcd has changes that did not come from this cluster, or can never accept the next revision.
-    Diverged(String),
-    /// Reverse replication restarts from etcd's current revision.
-    Retryable(String),
-}
-
-impl<T: Into<String>> From<T> for ReplicationError {
-    fn from(error: T) -> ReplicationError {
-        ReplicationError::Retryable(error.into())
-    }
-}
 
 pub struct QueuedRequest {
     replay: ReplayRequest,
@@ -53,30 +41,26 @@ impl QueuedRequest {
     }
 
     /// Returns the revision that `call` created, 0 if it executed too early, or `None` while it is pending.
-    fn outcome(&self, call: &Call) -> Option<Result<u64, ReplicationError>> {
+    fn outcome(&self, call: &Call) -> Option<Result<u64>> {
         let ReplayRequest { revisions, path, .. } = &self.replay;
         let first = *revisions.start();
         let fatal_errors = ["too large", "too many operations", "duplicate key", "larger than max"];
-        Some(
-            match call
-                .peek(|response| (*path != rpc::TXN.path || has_succeeded(response), header_revision(response)))?
-            {
-                Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
-                Ok((false, revision)) if revision + 1 < first => Ok(0),
-                // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
-                // next verification detects any divergence.
-                Ok((false, revision)) if revision >= first => {
-                    Err(format!("etcd had revision {revision} already").into())
-                }
-                Ok(_) => Err(ReplicationError::Diverged(format!(
-                    "another client has written to etcd, or a lease has expired there, near revision {first}"
-                ))),
-                Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
-                    Err(ReplicationError::Diverged(format!("etcd rejects revision {first}: {}", failure.text)))
-                }
-                Err(failure) => Err(failure.into()),
-            },
-        )
+        let result =
+            call.peek(|response| (*path != rpc::TXN.path || has_succeeded(response), header_revision(response)))?;
+        Some(match result {
+            Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
+            Ok((false, revision)) if revision + 1 < first => Ok(0),
+            // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
+            // next verification detects any divergence.
+            Ok((false, revision)) if revision >= first => Err(Error::AlreadyReplayed(revision)),
+            Ok(_) => Err(Error::Diverged(format!(
+                "another client has written to etcd, or a lease has expired there, near revision {first}"
+            ))),
+            Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
+                Err(Error::Diverged(format!("etcd rejects revision {first}: {}", failure.text)))
+            }
+            Err(failure) => Err(failure.into()),
+        })
     }
 }
 
@@ -102,7 +86,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Collects responses, and sends the next request if possible. Returns the total size of the requests removed from `queue`.
-    pub fn step(&mut self, queue: &mut VecDeque<QueuedRequest>) -> Result<usize, ReplicationError> {
+    pub fn step(&mut self, queue: &mut VecDeque<QueuedRequest>) -> Result<usize> {
         let (mut freed_bytes, mut in_flight) = (0, 0);
         for entry in queue.iter_mut().filter(|entry| !entry.calls.is_empty()) {
             self.collect_responses(entry)?;
@@ -125,13 +109,14 @@ impl<'a> Sender<'a> {
             let ReplayRequest { path, request, .. } = &entry.replay;
             let send = |_| shared.start_call(member, path, &[request], &shared.token.borrow(), Some(ms(10_000)));
             self.echo = Some(shared.start_call(member, rpc::HEALTH_CHECK.path, &[&[]], &[], Some(CALL_TIMEOUT)));
-            (entry.calls, entry.sent_at, entry.round) =
-                ((0..entry.unconfirmed).map(send).collect(), shared.now(), self.round);
+            entry.calls = (0..entry.unconfirmed).map(send).collect();
+            entry.sent_at = shared.now();
+            entry.round = self.round;
         }
         Ok(freed_bytes)
     }
 
-    fn collect_responses(&mut self, entry: &mut QueuedRequest) -> Result<(), ReplicationError> {
+    fn collect_responses(&mut self, entry: &mut QueuedRequest) -> Result<()> {
         for call in std::mem::take(&mut entry.calls) {
             match entry.outcome(&call).transpose()? {
                 Some(0) => self.round = self.round.max(entry.round + 1),
@@ -143,7 +128,9 @@ impl<'a> Sender<'a> {
                 None => {
                     let timeout = CALL_TIMEOUT.plus(Nanos(entry.replay.request.len() as u64 * 2000));
                     if self.shared.is_past(entry.sent_at.plus(timeout)) {
-                        return Err(format!("{} does not respond in time", call.url).into());
+                        return Err(
+                            CallError { url: call.url.clone(), text: "it does not respond in time".into() }.into()
+                        );
                     }
                     entry.calls.push(call);
                 }

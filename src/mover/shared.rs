@@ -1,7 +1,7 @@
 //! The state that the mover's tasks share, and their timers and wait primitives.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
@@ -17,14 +17,13 @@ use quorate_realms::reply::{Reply, Status};
 
 use crate::compare::Samples;
 use crate::config::Config;
+use crate::error::{Error, Result};
 use crate::links::Links;
 use crate::mailbox::Mailbox;
 use crate::relay::ReadBarrier;
 use crate::snapshot::Spool;
 use crate::source::SourceMember;
 use crate::verification::Connection;
-
-pub type Result<T, E = String> = std::result::Result<T, E>;
 
 pub const fn ms(millis: u64) -> Nanos {
     Nanos(millis * 1_000_000)
@@ -59,7 +58,7 @@ pub struct LeaderState {
     /// The member that serves the watch.
     pub watch_member: Option<usize>,
     /// The ids of the leases in the local copy, cached while etcd is the primary.
-    pub copied_leases: Option<std::collections::BTreeSet<u64>>,
+    pub copied_leases: Option<BTreeSet<u64>>,
     /// The next renewal time of each lease that the mover keeps alive on etcd. `Nanos::MAX` marks a lease that has expired there.
     pub lease_renewals: Option<BTreeMap<u64, Nanos>>,
     /// The highest revision that etcd has confirmed during reverse replication.
@@ -251,7 +250,7 @@ impl Shared {
                 self.sleep(interval).await;
                 continue;
             };
-            if self.leader.borrow_mut().task_errors.insert(name, error.clone()).is_none() {
+            if self.leader.borrow_mut().task_errors.insert(name, error.to_string()).is_none() {
                 tracing::warn!("move: {name} has failed, and will be retried: {error}");
             }
             self.sleep(ms(100)).await;
@@ -274,7 +273,7 @@ impl Shared {
     pub async fn read_view(&self) -> Result<Arc<ReadView>> {
         match self.call_edge(|id| ToEdge::ReadView { id }).await {
             ToMover::ReadView { view, .. } => Ok(view),
-            _ => Err("this node has not returned a read view of its keys".into()),
+            _ => Err(Error::NoReadView),
         }
     }
 
@@ -295,18 +294,18 @@ impl Shared {
             move_state.iter().for_each(|move_state| self.update_move_state(move_state));
             let leader = &mut *self.leader.borrow_mut();
             match (reply, move_state) {
-                (Some(Reply { status: Status::DiskFull, .. }), _) => Err(Status::DiskFull.to_string()),
+                (Some(Reply { status: Status::DiskFull, .. }), _) => Err(Error::Rejected(Status::DiskFull)),
                 (Some(Reply { status: Status::Ok, revision, flags, .. }), Some(move_state)) => {
                     leader.owner = if is_claim { move_state.owner } else { leader.owner };
                     Ok(CommitReply { revision, flags })
                 }
                 (Some(Reply { status, .. }), Some(move_state)) if move_state.owner == owner => Err(match status {
-                    Status::Stale => "the step does not fit the phase or the revision of this cluster".into(),
-                    other => other.to_string(),
+                    Status::Stale => Error::StaleCommand,
+                    other => Error::Rejected(other),
                 }),
                 _ => {
                     leader.owner = 0;
-                    Err("another node has taken over the move".into())
+                    Err(Error::ClaimLost)
                 }
             }
         }

@@ -10,8 +10,9 @@ use quorate_wire::etcd::{
 use quorate_wire::protobuf::{DecodeError, Message};
 use quorate_wire::response::{HEADERS_MAX, take_head};
 
-use crate::links::{Call, CallError, CallSpec, Links};
-use crate::shared::{Result, Shared, join_all, ms};
+use crate::error::{CallError, Error, Result};
+use crate::links::{Call, CallSpec, Links};
+use crate::shared::{Shared, join_all, ms};
 
 /// The time limit for an ordinary call.
 pub const CALL_TIMEOUT: Nanos = ms(2000);
@@ -37,7 +38,8 @@ pub struct MemberStatus {
 
 #[derive(Clone, Debug)]
 pub struct SourceMember {
-    pub status: Result<MemberStatus>,
+    /// The latest status, or the reason why it is unknown.
+    pub status: Result<MemberStatus, String>,
     /// The numbers of other clients' watches and keep-alive streams.
     pub client_counts: Option<(u64, u64)>,
     /// Whether the last request for the member's metrics completed in time.
@@ -95,10 +97,8 @@ impl Shared {
     }
 
     /// Returns a usable member, preferably etcd's leader.
-    pub fn best_member(&self) -> Result<usize, &'static str> {
-        self.usable_members()
-            .min_by_key(|member| self.is_leader(*member) != Some(true))
-            .ok_or("no etcd member responds")
+    pub fn best_member(&self) -> Result<usize> {
+        self.usable_members().min_by_key(|member| self.is_leader(*member) != Some(true)).ok_or(Error::NoMember)
     }
 
     pub fn start_call(

@@ -4,8 +4,9 @@
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
 
+use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;
-use crate::shared::{Result, Shared, ms};
+use crate::shared::{Shared, ms};
 use crate::{fence, follow, leases, report, verification};
 
 /// The maximum time that a command waits for transient blockers to clear.
@@ -17,13 +18,10 @@ const THROTTLE_PAUSE: Nanos = ms(500);
 /// gives no reliable estimate.
 const BACKLOG_SMALL: u64 = 20_000;
 
-const NOT_VERIFIED: &str =
-    "verification has failed meanwhile, or a connection to etcd was lost; try again after the next verification";
-
 /// Runs one step and reports its duration.
 async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
     let start = shared.now();
-    let result = task.await.map_err(|error| format!("{name}: {error}"))?;
+    let result = task.await.map_err(|error| Error::Step { step: name.into(), cause: error.into() })?;
     shared.mailbox.record_step(name, shared.now().since(start));
     Ok(result)
 }
@@ -38,7 +36,7 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
             return Ok(());
         }
         if shared.now() >= deadline || blockers.iter().any(|blocker| !blocker.is_transient) {
-            return Err(blockers.into_iter().map(|blocker| blocker.text).collect::<Vec<_>>().join("\n"));
+            return Err(Error::Blocked(blockers.into_iter().map(|blocker| blocker.text).collect()));
         }
         if matches!(command, MoveCommand::Back { .. })
             && shared.now() >= throttle_at
@@ -63,14 +61,14 @@ async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
     let replicated = || shared.leader.borrow().replicated_revision.unwrap_or(0);
     let (start_revision, revision) = (replicated(), shared.commit(&MoveOp::Return).await?.revision);
     let has_caught_up = shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated() >= revision)).await.is_some();
-    undo(shared).await?;
+    abort(shared).await?;
     let (progress, backlog) = (replicated().saturating_sub(start_revision), revision.saturating_sub(replicated()));
     if has_caught_up {
         shared.leader.borrow_mut().lag = Some(Nanos(0));
     } else if backlog > BACKLOG_SMALL
         && backlog / progress.max(1) > 4 * (deadline.since(shared.now()).0 / THROTTLE_PAUSE.0)
     {
-        return Err(format!("etcd is {backlog} revisions behind; lower the load until it has caught up"));
+        return Err(Error::Backlog(backlog));
     }
     shared.sleep(ms(15)).await;
     Ok(())
@@ -78,20 +76,18 @@ async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
 
 /// Aborts the switch or rollback in progress. If that fails, gives up this mover's ownership of the move, because the next
 /// `leader::claim` performs the abort too.
-async fn undo(shared: &Shared) -> Result<()> {
+async fn abort(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::Abort).await.map(drop).inspect_err(|_| shared.leader.borrow_mut().owner = 0)
 }
 
 /// Runs the steps that pause writes. Aborts them if they fail or take longer than `pause_max`.
 async fn with_writes_paused(shared: &Shared, pause_max: Nanos, steps: impl Future<Output = Result<()>>) -> Result<()> {
-    let timeout_error =
-        || Err(format!("it has not completed within {} ms; try again, or raise --max-pause-ms", pause_max.as_millis()));
-    let Err(error) = shared.timeout(pause_max, steps).await.unwrap_or_else(timeout_error) else {
+    let Err(error) = shared.timeout(pause_max, steps).await.unwrap_or(Err(Error::PauseExceeded(pause_max))) else {
         return Ok(());
     };
-    undo(shared).await?;
+    abort(shared).await?;
     // The final command may have committed before the abort, so report the actual phase.
-    Err(format!("{error}. This cluster is {} now", report::phase_name(shared.move_state().phase)))
+    Err(Error::Aborted { cause: error.into(), phase: report::phase_name(shared.move_state().phase) })
 }
 
 /// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write pause.
@@ -128,7 +124,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
 }
 
 async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
-    let connection = verification::verified_connection(shared, member).ok_or(NOT_VERIFIED)?;
+    let connection = verification::verified_connection(shared, member).ok_or(Error::NotVerified)?;
     let needs_seal = is_real && !shared.view().is_auth_enabled;
     if needs_seal {
         timed_step(shared, "preparing the seal", fence::prepare_seal(shared, member)).await?;
@@ -139,10 +135,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         let etcd_leases = leases::copy(shared, member).await?;
         if is_real {
             leases::keep_alive(shared, &etcd_leases);
-            shared
-                .timeout(PREPARATION_MAX, leases::await_renewals(shared))
-                .await
-                .ok_or("etcd does not respond in time")?;
+            shared.timeout(PREPARATION_MAX, leases::await_renewals(shared)).await.ok_or(Error::SourceTimeout)?;
         }
         Ok(())
     })
@@ -171,19 +164,19 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
             follow::copy_compaction(shared, member).await?;
             match follow::has_same_users(shared, member).await? {
                 true => Ok(()),
-                false => Err("etcd's users have just changed; try again".to_owned()),
+                false => Err(Error::UsersChanged),
             }
         })
         .await?;
         if verification::verified_connection(shared, member) != Some(connection) {
-            return Err(NOT_VERIFIED.into());
+            return Err(Error::NotVerified);
         }
         if needs_seal {
             timed_step(shared, "sealing etcd", fence::seal(shared, member)).await?;
             // Check only that the connection is unchanged, and not the verification. Enabling authentication may end the watch
             // and so invalidate the verification, but the watch is no longer needed.
             if shared.links.borrow().shared_id(member) != Some(connection.link) {
-                return Err(NOT_VERIFIED.into());
+                return Err(Error::NotVerified);
             }
         }
         let final_op = if is_real { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
@@ -211,7 +204,7 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         timed_step(shared, &format!("handing over at revision {revision}"), async {
             let is_same = shared.source_revision(member).await? == revision;
             if !is_same || verification::verified_connection(shared, member).is_none() {
-                return Err("etcd's data is in doubt; try again after the next verification".into());
+                return Err(Error::SourceInDoubt);
             }
             shared.commit(&MoveOp::HandBack { revision }).await.map(drop)
         })
@@ -219,6 +212,6 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
     })
     .await?;
     let result = timed_step(shared, "opening etcd to clients", fence::disable_auth(shared, member)).await;
-    result.map_err(|error| format!("{error}. etcd is the primary, and writes resume as soon as it responds"))?;
+    result.map_err(|error| Error::NotReopened(error.into()))?;
     Ok(shared.now().since(start))
 }

@@ -10,8 +10,9 @@ use quorate_realms::kv::HistoryCursor;
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_wire::etcd::{HashKvRequest, rpc};
 
+use crate::error::{Error, Result};
 use crate::links::LinkId;
-use crate::shared::{Result, Shared, join_all, ms};
+use crate::shared::{Shared, join_all, ms};
 use crate::source::probe_request;
 
 /// The interval between two verifications.
@@ -47,9 +48,10 @@ fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
 
 /// Returns the current connection to `member`, if a verification succeeded during that connection.
 pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection> {
-    let is_equal = shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
+    let has_passed =
+        shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
     current_connection(shared, member)
-        .filter(|connection| is_equal && shared.leader.borrow().verified_connections.contains(connection))
+        .filter(|connection| has_passed && shared.leader.borrow().verified_connections.contains(connection))
 }
 
 /// Whether the member that a switch or rollback would use lacks a valid verification.
@@ -120,7 +122,7 @@ async fn verify(shared: &Shared) -> Result<()> {
     if etcd_hashes.is_empty()
         || etcd_hashes.iter().any(|hash| (hash.revision, hash.compact_revision) != (revision, compact_revision))
     {
-        return Err("the compaction revisions differ for the moment".into());
+        return Err(Error::CompactionsDiffer);
     }
     let (mut hash, mut cursor) =
         (HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision), HistoryCursor::default());

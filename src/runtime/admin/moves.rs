@@ -45,9 +45,10 @@ impl Backend {
     /// Submits a command to this node's mover. The reply contains the id under which the report shows the command's progress.
     pub fn local_move_command(&self, command: MoveCommand) -> Reply {
         let id = crate::random() as u32;
-        match self.mover.as_ref().ok_or(UNCONFIGURED).and_then(|mailbox| mailbox.submit(command, id)) {
+        let Some(mailbox) = &self.mover else { return Reply::error(409, UNCONFIGURED) };
+        match mailbox.submit(command, id) {
             Ok(()) => Reply::json(200, json!({ "command": id })),
-            Err(error) => Reply::error(409, error),
+            Err(error) => Reply::error(409, error.to_string()),
         }
     }
 }

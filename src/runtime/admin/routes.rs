@@ -125,7 +125,7 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
         quorate_mover::MoveCommand::parse(name, query)
             .map(Route::MoveCommand)
-            .map_err(|error| BadRequest(format!("{error}")))
+            .map_err(|error| BadRequest(error.to_string()))
     }),
 ];
 
