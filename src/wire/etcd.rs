@@ -223,7 +223,7 @@ messages! {
 messages! {
     AuthStatusResponse { header: ResponseHeader = 1, enabled: bool = 2, auth_revision "authRevision": uint64 = 3 }
     AuthenticateRequest { name: string = 1, password: string = 2 }
-    AuthenticateResponse { header: ResponseHeader = 1, token: string = 2 }
+    AuthenticateResponse { header: ResponseHeader = 1, token: string = 2 as TOKEN }
     /// `AuthUserGetRequest`, `AuthUserDeleteRequest` or `AuthRoleAddRequest`.
     AuthNameRequest { name: string = 1 }
     /// `AuthRoleGetRequest` or `AuthRoleDeleteRequest`.

@@ -1,10 +1,14 @@
 //! A null etcd server with constant responses. It recognizes a put by the value in its message.
 
+use quorate_wire::etcd::{
+    AuthenticateResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnResponse,
+};
+
 use super::Responder;
 use crate::wire::http2::{
     INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings, put_window_update, setting,
 };
-use crate::wire::protobuf::{Value, fields, put_varint};
+use crate::wire::protobuf::{Message, Value, fields, put_field};
 
 /// `:status 200`, `content-type: application/grpc`.
 const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
@@ -21,25 +25,20 @@ pub struct EtcdResponder {
 
 impl Responder for EtcdResponder {
     fn new(value_size: usize) -> EtcdResponder {
-        let header = [0x08, 1, 0x10, 2, 0x18, 3, 0x20, 4]; // cluster, member, revision, term
-        let mut message = vec![0x0a, header.len() as u8];
-        message.extend_from_slice(&header);
-        // This response also serves transactions and authentications. Field 2 appears twice: as a transaction's `succeeded` and
-        // as an authentication's token. Clients that sent a put ignore it.
-        let put_response = grpc_frame(&[&message[..], b"\x10\x01\x12\x01t"].concat());
-        let mut record = b"\x0a\x01k\x10\x02\x18\x03\x20\x01\x2a".to_vec(); // key, create, mod, version, value
-        put_varint(&mut record, value_size as u64);
-        record.resize(record.len() + value_size, b'v');
-        message.push(0x12);
-        put_varint(&mut message, record.len() as u64);
-        message.extend_from_slice(&record);
-        message.extend_from_slice(&[0x20, 1]); // count
+        let header = Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 });
+        // This response also serves transactions and authentications. `succeeded` and `token` have the same field number, and a
+        // client ignores the field with the wrong wire type. Clients that sent a put ignore both.
+        let mut put_response = TxnResponse { header, succeeded: true, responses: Vec::new() }.encode_to_vec();
+        put_field(&mut put_response, AuthenticateResponse::TOKEN, b"t");
+        let value = vec![b'v'; value_size];
+        let record = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 3, version: 1, value, lease: 0 };
+        let range_response = RangeResponse { header, kvs: vec![record], more: false, count: 1 }.encode_to_vec();
         EtcdResponder {
             is_handshake_done: false,
             has_seen_op: false,
             received_bytes: 0,
-            put_response,
-            range_response: grpc_frame(&message),
+            put_response: grpc_frame(&put_response),
+            range_response: grpc_frame(&range_response),
         }
     }
 
@@ -91,11 +90,11 @@ impl Responder for EtcdResponder {
 impl EtcdResponder {
     fn write_response(&mut self, stream: u32, message: &[u8], out: &mut Vec<u8>) {
         self.has_seen_op = true;
-        // A range request has a key (field 1) and no value (field 2). `message` is only the request's last frame. For a put that
+        // A range request has a key and no value. `message` is only the request's last frame. For a put that
         // spans several frames it does not begin with a key, so it is not mistaken for a range.
         let mut request_fields = fields(message.get(5..).unwrap_or_default());
-        let is_range = matches!(request_fields.next(), Some((1, Value::Bytes(_))))
-            && !matches!(request_fields.next(), Some((2, _)));
+        let is_range = matches!(request_fields.next(), Some((RangeRequest::KEY, Value::Bytes(_))))
+            && !matches!(request_fields.next(), Some((PutRequest::VALUE, _)));
         let message = if is_range { &self.range_response } else { &self.put_response };
         put_frame_header(out, RESPONSE_HEADERS.len(), frame::HEADERS, frame::END_HEADERS, stream);
         out.extend_from_slice(RESPONSE_HEADERS);

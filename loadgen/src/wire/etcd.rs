@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use connection::{GrpcConnection, StreamEvent};
+use quorate_wire::etcd::{EmptyResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader};
 use txn::ExpectedRevision;
 
 use super::grpc::NO_STATUS;
 use super::headers::HeaderField;
-use super::protobuf::{Value, fields, number_in, put_field, put_varint};
+use super::protobuf::{Value, fields, number_in, put_field, put_number, put_number_always, put_prefix};
 use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
 use crate::types::ReadMode;
 
@@ -177,16 +178,16 @@ impl EtcdDriver {
         self.spec.push_key(key, &mut key_bytes);
         self.spec.push_value(stamp, &mut value);
         let (mut get, mut put) = (Vec::new(), Vec::new());
-        put_field(&mut get, 1, &key_bytes);
-        put_field(&mut put, 1, &key_bytes);
-        put_field(&mut put, 2, &value);
-        let get = if get_on_failure { txn::encode_op(txn::RANGE, &get) } else { Vec::new() };
+        put_field(&mut get, RangeRequest::KEY, &key_bytes);
+        put_field(&mut put, PutRequest::KEY, &key_bytes);
+        put_field(&mut put, PutRequest::VALUE, &value);
+        let get = if get_on_failure { txn::encode_op(RequestOp::RANGE, &get) } else { Vec::new() };
         self.message.clear();
         txn::encode_cas(
             &mut self.message,
             &key_bytes,
             ExpectedRevision::Modified(revision),
-            &txn::encode_op(txn::PUT, &put),
+            &txn::encode_op(RequestOp::PUT, &put),
             &get,
         );
     }
@@ -194,20 +195,18 @@ impl EtcdDriver {
     fn write_message(&mut self, op: &Op) {
         let message = &mut self.message;
         message.clear();
-        message.push(0x0a); // key
-        put_varint(message, self.spec.key_len() as u64);
+        put_prefix(message, PutRequest::KEY, self.spec.key_len()); // A range has its key in the same field.
         self.spec.push_key(op.key, message);
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
-            message.push(0x12); // value
-            put_varint(message, self.spec.value.len() as u64);
+            put_prefix(message, PutRequest::VALUE, self.spec.value.len());
             self.spec.push_value(op.stamp, message);
         } else {
             if op.kind == OpKind::Scan {
-                message.extend_from_slice(&[0x12, 1, 0, 0x18]); // range_end = "\0" (unbounded), then the tag of limit
-                put_varint(message, op.stamp);
+                put_field(message, RangeRequest::RANGE_END, &[0]); // The range has no upper bound.
+                put_number_always(message, RangeRequest::LIMIT, op.stamp);
             }
             if op.kind != OpKind::VerifyRead && self.spec.read_mode == ReadMode::Local {
-                message.extend_from_slice(&[0x38, 1]); // serializable
+                put_number(message, RangeRequest::SERIALIZABLE, 1);
             }
         }
     }
@@ -249,12 +248,14 @@ fn parse_response(kind: OpKind, message: &[u8]) -> (u64, u64) {
     let (mut revision, mut stamp) = (0, 0);
     for (field, value) in fields(message) {
         match (field, value) {
-            (1, Value::Bytes(header)) if !kind.is_read() => revision = number_in(header, 3),
-            (2, Value::Bytes(record)) if kind.is_read() => {
+            (EmptyResponse::HEADER, Value::Bytes(header)) if !kind.is_read() => {
+                revision = number_in(header, ResponseHeader::REVISION)
+            }
+            (RangeResponse::KVS, Value::Bytes(record)) if kind.is_read() => {
                 for (field, value) in fields(record) {
                     match (field, value) {
-                        (3, value) => revision = value.number(),
-                        (5, Value::Bytes(bytes)) => stamp = stamp_of(bytes),
+                        (KeyValue::MOD_REVISION, value) => revision = value.number(),
+                        (KeyValue::VALUE, Value::Bytes(bytes)) => stamp = stamp_of(bytes),
                         _ => {}
                     }
                 }

@@ -4,6 +4,12 @@ pub mod requests;
 
 use std::collections::{HashMap, VecDeque};
 
+use quorate_wire::etcd::{
+    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, PutRequest,
+    RangeRequest, RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    header_revision,
+};
+
 use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
 };
@@ -11,7 +17,9 @@ use crate::wire::DecodeError;
 use crate::wire::etcd::connection::{GrpcConnection, StreamEvent};
 use crate::wire::etcd::txn::{self, ExpectedRevision};
 use crate::wire::headers::HeaderField;
-use crate::wire::protobuf::{Value, bytes_field, fields, number_in, put_field, put_varint};
+use crate::wire::protobuf::{
+    Value, fields, number_in, put_bytes, put_field, put_message, put_number, put_number_always, repeated_field,
+};
 
 /// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
 pub const NOT_FOUND: i32 = 5;
@@ -101,8 +109,7 @@ impl ClientProtocol for EtcdClient {
         let mut message = Vec::new();
         let (method, kind) = match request {
             Request::OpenSession => {
-                message.push(0x08); // TTL
-                put_varint(&mut message, u64::from(self.settings.session_ms).div_ceil(1000));
+                put_number(&mut message, LeaseGrantRequest::TTL, u64::from(self.settings.session_ms).div_ceil(1000));
                 (HeaderField::Grant, ResponseKind::Grant)
             }
             Request::KeepAlive => return self.renew(self.lease, tag, out),
@@ -117,24 +124,24 @@ impl ClientProtocol for EtcdClient {
             Request::Acquire(key) => {
                 let mut put = Vec::new();
                 self.encode_put(&mut put, key, self.lease);
-                let on_success = txn::encode_op(txn::PUT, &put);
+                let on_success = txn::encode_op(RequestOp::PUT, &put);
                 txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Created(0), &on_success, &[]);
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             Request::Delete(key) => {
-                put_field(&mut message, 1, key.as_bytes());
+                put_field(&mut message, DeleteRangeRequest::KEY, key.as_bytes());
                 (HeaderField::Delete, ResponseKind::Plain)
             }
             Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
                 let mut create = Vec::new();
                 if matches!(request, Request::WatchPrefix { .. }) {
                     let (start, end) = prefix_range(key);
-                    put_field(&mut create, 1, &start);
-                    put_field(&mut create, 2, &end);
+                    put_field(&mut create, WatchCreateRequest::KEY, &start);
+                    put_field(&mut create, WatchCreateRequest::RANGE_END, &end);
                 } else {
-                    put_field(&mut create, 1, key.as_bytes());
+                    put_field(&mut create, WatchCreateRequest::KEY, key.as_bytes());
                 }
-                put_field(&mut message, 1, &create);
+                put_field(&mut message, WatchRequest::CREATE, &create);
                 let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
                 self.watch.pending.push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
                 return self.send_on_stream(HeaderField::Watch, &message, out);
@@ -149,14 +156,17 @@ impl ClientProtocol for EtcdClient {
                 (HeaderField::Range, ResponseKind::Plain)
             }
             Request::Multi(ops) => {
-                ops.iter().for_each(|op| put_field(&mut message, 2, &self.encode_txn_op(op)));
+                ops.iter().for_each(|op| put_field(&mut message, TxnRequest::SUCCESS, &self.encode_txn_op(op)));
                 (HeaderField::Txn, ResponseKind::Plain)
             }
             Request::CompareAndSwap { key, revision, is_put: put } => {
                 let mut delete = Vec::new();
-                put_field(&mut delete, 1, key.as_bytes());
-                let on_success =
-                    if put { self.encode_txn_op(&MultiOp::Put(key)) } else { txn::encode_op(txn::DELETE, &delete) };
+                put_field(&mut delete, DeleteRangeRequest::KEY, key.as_bytes());
+                let on_success = if put {
+                    self.encode_txn_op(&MultiOp::Put(key))
+                } else {
+                    txn::encode_op(RequestOp::DELETE_RANGE, &delete)
+                };
                 let get = self.encode_txn_op(&MultiOp::Get(key));
                 txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Modified(revision), &on_success, &get);
                 (HeaderField::Txn, ResponseKind::CompareAndSwap)
@@ -209,8 +219,8 @@ impl EtcdClient {
     }
 
     fn renew(&mut self, lease: u64, tag: u32, out: &mut Vec<u8>) {
-        let mut message = vec![0x08]; // ID
-        put_varint(&mut message, lease);
+        let mut message = Vec::new();
+        put_number_always(&mut message, LeaseId::ID, lease);
         self.keep_alive.pending.push_back((tag, WatchMode::Continuous));
         self.send_on_stream(HeaderField::KeepAlive, &message, out);
     }
@@ -221,27 +231,24 @@ impl EtcdClient {
         let field = match *op {
             MultiOp::Get(key) => {
                 put_range(&mut inner, key.as_bytes(), &[], 0, 0, false);
-                txn::RANGE
+                RequestOp::RANGE
             }
             MultiOp::Page(key, limit) => {
                 put_range(&mut inner, key.as_bytes(), &[0], limit, 0, false);
-                txn::RANGE
+                RequestOp::RANGE
             }
             MultiOp::Create(key) | MultiOp::Put(key) => {
                 self.encode_put(&mut inner, key, 0);
-                txn::PUT
+                RequestOp::PUT
             }
         };
         txn::encode_op(field, &inner)
     }
 
     fn encode_put(&self, message: &mut Vec<u8>, key: &str, lease: u64) {
-        put_field(message, 1, key.as_bytes());
-        put_field(message, 2, &self.settings.value);
-        if lease > 0 {
-            message.push(0x18);
-            put_varint(message, lease);
-        }
+        put_field(message, PutRequest::KEY, key.as_bytes());
+        put_field(message, PutRequest::VALUE, &self.settings.value);
+        put_number(message, PutRequest::LEASE, lease);
     }
 
     fn on_data(
@@ -259,7 +266,8 @@ impl EtcdClient {
         } else if stream == self.keep_alive.stream_id {
             self.keep_alive.partial.extend_from_slice(content);
             while let Some(message) = take_message(&mut self.keep_alive.partial) {
-                let (lease, ttl) = (number_in(&message, 2) as i64, number_in(&message, 3));
+                let lease = number_in(&message, LeaseKeepAliveResponse::ID) as i64;
+                let ttl = number_in(&message, LeaseKeepAliveResponse::TTL);
                 if let Some((tag, _)) = self.keep_alive.pending.pop_front() {
                     events.push(Event::Done { tag, code: if ttl > 0 { 0 } else { NOT_FOUND }, value: lease });
                 }
@@ -295,8 +303,8 @@ impl EtcdClient {
                 value = txn::revision(message) as i64;
                 code = if txn::succeeded(message) { 0 } else { REVISION_MISMATCH };
             }
-            ResponseKind::Grant => self.lease = number(2),
-            ResponseKind::GrantedTtl => value = number(3) as i64,
+            ResponseKind::Grant => self.lease = number(LeaseGrantResponse::ID),
+            ResponseKind::GrantedTtl => value = number(LeaseGrantResponse::TTL) as i64,
             ResponseKind::Records { .. } => value = call.records as i64,
             ResponseKind::Lock if code == 0 && !txn::succeeded(message) => code = LOCK_HELD,
             _ => {}
@@ -305,7 +313,6 @@ impl EtcdClient {
         Ok(())
     }
 
-    /// Handles a WatchResponse. Its field numbers are 2 for `watch_id`, 3 for `created`, 4 for `canceled` and 11 for `events`.
     fn on_watch_response(
         &mut self,
         message: &[u8],
@@ -315,16 +322,16 @@ impl EtcdClient {
         let (mut id, mut created, mut cancelled, mut changes) = (0, false, false, 0);
         for (field, value) in fields(message) {
             match (field, value) {
-                (2, value) => id = value.number(),
-                (3, Value::Varint(1)) => created = true,
-                (4, Value::Varint(1)) => cancelled = true,
-                (11, Value::Bytes(_)) => changes += 1,
+                (WatchResponse::WATCH_ID, value) => id = value.number(),
+                (WatchResponse::CREATED, Value::Varint(1)) => created = true,
+                (WatchResponse::CANCELED, Value::Varint(1)) => cancelled = true,
+                (WatchResponse::EVENTS, Value::Bytes(_)) => changes += 1,
                 _ => {}
             }
         }
         if created && let Some((tag, mode)) = self.watch.pending.pop_front() {
             self.watches.insert(id, mode);
-            let value = number_in(bytes_field(message, 1), 3) as i64;
+            let value = header_revision(message) as i64;
             events.push(Event::Done { tag, code: 0, value });
         }
         if cancelled && self.watches.contains_key(&id) {
@@ -336,17 +343,17 @@ impl EtcdClient {
         match self.watches.get(&id) {
             Some(WatchMode::Once) => {
                 self.watches.remove(&id);
-                let (mut cancel, mut message) = (vec![0x08], Vec::new());
-                put_varint(&mut cancel, id);
-                put_field(&mut message, 2, &cancel);
+                let mut message = Vec::new();
+                put_message(&mut message, WatchRequest::CANCEL, |out| {
+                    put_number_always(out, WatchCancelRequest::WATCH_ID, id)
+                });
                 self.connection.send_message(self.watch.stream_id, &message, out);
                 events.push(Event::WatchFired);
             }
             Some(WatchMode::Continuous) => events.extend((0..changes).map(|_| Event::WatchFired)),
             Some(WatchMode::Detailed) => {
-                let changes = fields(message).filter(|(field, _)| *field == 11);
-                events.extend(changes.map(|(_, event)| {
-                    let (number, revision, is_deleted) = requests::parse_event(event.bytes());
+                events.extend(repeated_field(message, WatchResponse::EVENTS).map(|event| {
+                    let (number, revision, is_deleted) = requests::parse_event(event);
                     Event::KeyChanged { key_number: number, revision, is_deleted }
                 }));
             }
@@ -358,16 +365,11 @@ impl EtcdClient {
 
 /// Writes a range request; fields that are zero or empty are left out.
 fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, stale: bool) {
-    put_field(out, 1, key);
-    if !end.is_empty() {
-        put_field(out, 2, end);
-    }
-    for (tag, number) in [(0x18, u64::from(limit)), (0x20, revision), (0x38, u64::from(stale))] {
-        if number > 0 {
-            out.push(tag);
-            put_varint(out, number);
-        }
-    }
+    put_field(out, RangeRequest::KEY, key);
+    put_bytes(out, RangeRequest::RANGE_END, end);
+    put_number(out, RangeRequest::LIMIT, limit.into());
+    put_number(out, RangeRequest::REVISION, revision);
+    put_number(out, RangeRequest::SERIALIZABLE, stale.into());
 }
 
 /// Takes the first complete message of a stream.

@@ -4,6 +4,8 @@
 
 use std::collections::VecDeque;
 
+use quorate_wire::etcd::{AuthenticateRequest, AuthenticateResponse};
+
 use crate::types::Protocol;
 use crate::wire::access::SecurityConfig;
 use crate::wire::grpc::grpc_status;
@@ -12,7 +14,7 @@ use crate::wire::http2::{
     Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings, put_window_update,
     setting,
 };
-use crate::wire::protobuf::{Value, fields, put_field};
+use crate::wire::protobuf::{Message, Value, fields};
 use crate::wire::{DecodeError, codes};
 
 /// The number of received bytes after which the client sends a WINDOW_UPDATE.
@@ -238,16 +240,13 @@ impl GrpcConnection {
 
 /// Encodes an AuthenticateRequest.
 fn auth_request(name: &str, password: &str) -> Vec<u8> {
-    let mut message = Vec::new();
-    put_field(&mut message, 1, name.as_bytes());
-    put_field(&mut message, 2, password.as_bytes());
-    message
+    AuthenticateRequest { name: name.into(), password: password.into() }.encode_to_vec()
 }
 
 /// Extracts the token from an AuthenticateResponse that includes gRPC's five-byte prefix.
 fn parse_token(response: &[u8]) -> Option<&[u8]> {
     fields(response.get(5..)?).find_map(|(field, value)| match value {
-        Value::Bytes(token) if field == 2 => Some(token),
+        Value::Bytes(token) if field == AuthenticateResponse::TOKEN => Some(token),
         _ => None,
     })
 }

@@ -1,6 +1,10 @@
 //! Encodes etcd's compare-and-swap transactions and parses their responses.
 
-use crate::wire::protobuf::{bytes_field, number_in, put_field, put_varint};
+use quorate_wire::etcd::{
+    Compare, CompareTarget, KeyValue, RangeResponse, ResponseOp, TxnRequest, TxnResponse, header_revision,
+};
+
+use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always};
 
 /// The expected create revision or mod revision of a key.
 #[derive(Clone, Copy)]
@@ -14,41 +18,37 @@ pub enum ExpectedRevision {
 /// with `encode_op`.
 pub fn encode_cas(message: &mut Vec<u8>, key: &[u8], expected: ExpectedRevision, on_success: &[u8], on_failure: &[u8]) {
     let (target, field, revision) = match expected {
-        ExpectedRevision::Created(revision) => (1, 5, revision),
-        ExpectedRevision::Modified(revision) => (2, 6, revision),
+        ExpectedRevision::Created(revision) => (CompareTarget::Create, Compare::CREATE_REVISION, revision),
+        ExpectedRevision::Modified(revision) => (CompareTarget::Mod, Compare::MOD_REVISION, revision),
     };
-    let mut compare = vec![0x10, target];
-    put_field(&mut compare, 3, key);
-    compare.push(field << 3);
-    put_varint(&mut compare, revision);
-    put_field(message, 1, &compare);
-    put_field(message, 2, on_success);
+    let mut compare = Vec::new();
+    put_number_always(&mut compare, Compare::TARGET, target as u64);
+    put_field(&mut compare, Compare::KEY, key);
+    put_number_always(&mut compare, field, revision);
+    put_field(message, TxnRequest::COMPARE, &compare);
+    put_field(message, TxnRequest::SUCCESS, on_success);
     if !on_failure.is_empty() {
-        put_field(message, 3, on_failure);
+        put_field(message, TxnRequest::FAILURE, on_failure);
     }
 }
 
 pub fn succeeded(response: &[u8]) -> bool {
-    number_in(response, 2) == 1
+    number_in(response, TxnResponse::SUCCEEDED) == 1
 }
 
 /// Returns the key's current revision. It comes from the header on success, and from the failure branch's range response
 /// otherwise.
 pub fn revision(response: &[u8]) -> u64 {
-    match succeeded(response) {
-        true => number_in(bytes_field(response, 1), 3),
-        false => number_in(bytes_field(bytes_field(bytes_field(response, 3), 1), 2), 3),
+    if succeeded(response) {
+        return header_revision(response);
     }
+    let range = bytes_field(bytes_field(response, TxnResponse::RESPONSES), ResponseOp::RANGE);
+    number_in(bytes_field(range, RangeResponse::KVS), KeyValue::MOD_REVISION)
 }
 
-/// Wraps `request` in a RequestOp of a transaction.
+/// Wraps `request` in a `RequestOp`. `field` is one of that message's constants.
 pub fn encode_op(field: u64, request: &[u8]) -> Vec<u8> {
     let mut op = Vec::with_capacity(request.len() + 4);
     put_field(&mut op, field, request);
     op
 }
-
-/// The field numbers of the request types in a RequestOp.
-pub const RANGE: u64 = 1;
-pub const PUT: u64 = 2;
-pub const DELETE: u64 = 3;

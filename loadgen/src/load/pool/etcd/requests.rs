@@ -1,11 +1,16 @@
 //! etcd-specific requests: leases with client-chosen ids, watches that report keys and revisions, and streamed or paginated
 //! lists.
 
+use quorate_wire::etcd::{
+    Event, EventType, KeyValue, LeaseGrantRequest, LeaseId, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, header_revision,
+};
+
 use super::{EtcdClient, ResponseKind, WatchMode, put_range};
 use crate::load::pool::prefix_range;
 use crate::wire::etcd::txn::{self, ExpectedRevision};
 use crate::wire::headers::HeaderField;
-use crate::wire::protobuf::{Value, bytes_field, fields, number_in, put_field, put_varint};
+use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always, repeated_field};
 
 #[derive(Clone, Copy, Debug)]
 pub enum EtcdRequest<'a> {
@@ -58,10 +63,8 @@ impl EtcdClient {
     ) -> Option<(HeaderField, ResponseKind)> {
         Some(match request {
             EtcdRequest::Grant { lease, ttl_s } => {
-                message.push(0x08); // TTL
-                put_varint(message, ttl_s);
-                message.push(0x10); // ID
-                put_varint(message, lease);
+                put_number_always(message, LeaseGrantRequest::TTL, ttl_s);
+                put_number_always(message, LeaseGrantRequest::ID, lease);
                 (HeaderField::Grant, ResponseKind::GrantedTtl)
             }
             EtcdRequest::Renew(lease) => {
@@ -69,15 +72,14 @@ impl EtcdClient {
                 return None;
             }
             EtcdRequest::Revoke(lease) => {
-                message.push(0x08); // ID
-                put_varint(message, lease);
+                put_number_always(message, LeaseId::ID, lease);
                 (HeaderField::Revoke, ResponseKind::Plain)
             }
             EtcdRequest::AttachKeys { prefix, first, count, lease } => {
                 for number in first..first + count {
                     let mut put = Vec::new();
                     self.encode_put(&mut put, &format!("{prefix}/{number:010}"), lease);
-                    put_field(message, 2, &txn::encode_op(txn::PUT, &put));
+                    put_field(message, TxnRequest::SUCCESS, &txn::encode_op(RequestOp::PUT, &put));
                 }
                 (HeaderField::Txn, ResponseKind::Plain)
             }
@@ -88,18 +90,17 @@ impl EtcdClient {
                     message,
                     key.as_bytes(),
                     ExpectedRevision::Modified(0),
-                    &txn::encode_op(txn::PUT, &put),
+                    &txn::encode_op(RequestOp::PUT, &put),
                     &[],
                 );
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             EtcdRequest::WatchFrom { prefix: key, revision } => {
                 let ((start, end), mut create) = (prefix_range(key), Vec::new());
-                put_field(&mut create, 1, &start);
-                put_field(&mut create, 2, &end);
-                create.push(0x18); // start_revision
-                put_varint(&mut create, revision);
-                put_field(message, 1, &create);
+                put_field(&mut create, WatchCreateRequest::KEY, &start);
+                put_field(&mut create, WatchCreateRequest::RANGE_END, &end);
+                put_number_always(&mut create, WatchCreateRequest::START_REVISION, revision);
+                put_field(message, WatchRequest::CREATE, &create);
                 self.watch.pending.push_back((tag, WatchMode::Detailed));
                 self.send_on_stream(HeaderField::Watch, message, out);
                 return None;
@@ -119,19 +120,19 @@ impl EtcdClient {
 
     /// Counts the records in a range response. For a page, it also saves the revision for the next page.
     pub(super) fn count_records(&mut self, message: &[u8], is_streamed: bool) -> u64 {
-        let response = if is_streamed { bytes_field(message, 1) } else { message };
+        let response = if is_streamed { bytes_field(message, RangeStreamResponse::RANGE_RESPONSE) } else { message };
         if !is_streamed {
-            self.page_revision = number_in(bytes_field(response, 1), 3);
+            self.page_revision = header_revision(response);
         }
-        fields(response).filter(|(field, _)| *field == 2).count() as u64
+        repeated_field(response, RangeResponse::KVS).count() as u64
     }
 }
 
 /// Returns the number at the end of an event's key, the revision, and whether the key was deleted.
 pub(super) fn parse_event(event: &[u8]) -> (u64, u64, bool) {
-    let record = bytes_field(event, 2);
-    let digits = bytes_field(record, 1).rsplit(|byte| !byte.is_ascii_digit()).next().unwrap_or_default();
+    let record = bytes_field(event, Event::KV);
+    let digits = bytes_field(record, KeyValue::KEY).rsplit(|byte| !byte.is_ascii_digit()).next().unwrap_or_default();
     let number = digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
-    let is_deleted = fields(event).any(|field| field == (1, Value::Varint(1)));
-    (number, number_in(record, 3), is_deleted)
+    let is_deleted = number_in(event, Event::TYPE) == EventType::Delete as u64;
+    (number, number_in(record, KeyValue::MOD_REVISION), is_deleted)
 }
