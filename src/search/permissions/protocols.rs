@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_base::{NodeId, Rng};
-use quorate_calls::{Dictionary, RandomClient, ResponseCounts, admin, consul, dns, etcd, native, zk};
+use quorate_calls::{Dictionary, RandomClient, ReceiveError, ResponseCounts, admin, consul, dns, etcd, native, zk};
 use quorate_doors::StateView;
 use quorate_doors::zk::pages::COMMANDS;
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
@@ -123,10 +123,11 @@ impl RandomClient for RemovedMember {
         name
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, _: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, _: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
         if let Some(nonce) = self.input.strip_prefix(CHALLENGE_PREFIX).and_then(|rest| rest.first_chunk()) {
-            let secrets = Secrets::new(fixture::settings().peer_secret.as_bytes(), false)?;
+            let secrets =
+                Secrets::new(fixture::settings().peer_secret.as_bytes(), false).expect("the fixture's secret is valid");
             out.extend(self.query.challenge_response(self.node, nonce, Some(&secrets), Some(&self.key)));
             self.input.clear();
         } else if let Ok(Some(response)) = decode_response(&self.input) {
