@@ -52,11 +52,11 @@ pub fn run(args: &[String]) -> Result<()> {
     let flags = flags.to_vec();
     let reload_settings = move || read_settings(&flags);
     if !settings.is_server && !settings.is_dev {
-        let plan = client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
-        serve::init_logging(plan.log_level);
-        plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let config = client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
+        serve::init_logging(config.log_level);
+        config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         return client::run(
-            plan,
+            config,
             Box::new(move || {
                 reload_settings()
                     .and_then(|(settings, warnings)| client::AgentConfig::from_settings(settings, warnings))

@@ -84,7 +84,8 @@ pub fn run(args: Args) -> Result<()> {
     let mut cluster =
         Cluster::prepare(&dir, args.nodes, args.port_offset, args.connections, args.disk.map(|size| size.0))?;
     for node in &mut cluster.nodes {
-        (node.core_count, node.memory) = (args.cores, args.memory.map_or(node.memory, |size| size.0));
+        node.core_count = args.cores;
+        node.memory = args.memory.map_or(node.memory, |size| size.0);
     }
     let control = ControlSocket::open(&dir)?;
 

@@ -40,16 +40,16 @@ pub struct Args {
     keys: config::Args,
 }
 
-/// All findings, including good ones.
+/// All findings, including those that need no action.
 #[derive(Default)]
 struct Report(Vec<Value>);
 
 impl Report {
-    fn good(&mut self, topic: &str, message: impl Into<String>) {
+    fn ok(&mut self, topic: &str, message: impl Into<String>) {
         self.add(topic, "ok", message, "");
     }
 
-    fn note(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
+    fn info(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
         self.add(topic, "info", message, remedy);
     }
 
@@ -57,7 +57,7 @@ impl Report {
         self.add(topic, "warning", message, remedy);
     }
 
-    fn bad(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
+    fn critical(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
         self.add(topic, "critical", message, remedy);
     }
 
@@ -95,7 +95,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     let running = RunningNode::find(&config, node.as_ref());
     if let Some(RunningNode { pid }) = &running {
         let process = pid.map_or("another user's process".into(), |pid| format!("process {pid}"));
-        report.good("node", format!("node {} runs here, as {process}", config.node));
+        report.ok("node", format!("node {} runs here, as {process}", config.node));
     }
     disk::check_latency(&config, &mut report);
     disk::check_space(&config, &mut report);
@@ -109,7 +109,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
         Err(error) if running.is_some() => {
             report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
         }
-        Err(_) => report.note("cluster", "no node of this configuration runs here: only the host was checked", ""),
+        Err(_) => report.info("cluster", "no node of this configuration runs here: only the host was checked", ""),
     }
     let findings = Value::Array(report.0.clone());
     if args.json {
@@ -177,7 +177,7 @@ fn check_credentials(config: &Config, report: &mut Report) {
     match runtime::load_secrets(config) {
         Err(error) => report.error("secret", "critical", &error),
         Ok(None) => {}
-        Ok(Some(_)) => report.good("secret", "the members' secret can be read"),
+        Ok(Some(_)) => report.ok("secret", "the members' secret can be read"),
     }
     let Some((paths, _)) = &config.tls else { return };
     let certs =
@@ -192,10 +192,10 @@ fn check_credentials(config: &Config, report: &mut Report) {
         let remedy = "Renew it: a running node reloads it automatically.";
         match date::parse(&expires_at) {
             Some(expiry_ms) if expiry_ms < now => {
-                report.bad("certificates", format!("{message}: it has expired"), remedy)
+                report.critical("certificates", format!("{message}: it has expired"), remedy)
             }
             Some(expiry_ms) if expiry_ms < warn_before => report.warn("certificates", message, remedy),
-            _ => report.good("certificates", message),
+            _ => report.ok("certificates", message),
         }
     }
 }
@@ -208,10 +208,10 @@ fn add_cluster_findings(cluster: &Value, report: &mut Report) {
     }
     let clock_offsets = array_items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
     if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
-        report.good("clock", format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"));
+        report.ok("clock", format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"));
     }
     if array_items(&cluster["findings"]).next().is_none() {
-        report.good("cluster", "all members respond, and report no problems");
+        report.ok("cluster", "all members respond, and report no problems");
     }
 }
 
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn findings_have_a_remedy_below_them() {
         let mut report = Report::default();
-        report.good("disk", "it is fast");
+        report.ok("disk", "it is fast");
         report.error("port", "critical", &"port 1 is taken; pass another");
         assert_eq!(
             report.render(),

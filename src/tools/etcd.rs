@@ -125,7 +125,8 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     }
     if plan.is_joining {
         let (cluster, node) = join::find_cluster(plan)?;
-        (plan.config.node, plan.config.cluster) = (node, Some(cluster));
+        plan.config.node = node;
+        plan.config.cluster = Some(cluster);
     } else {
         join::check_founder(plan)?;
     }

@@ -185,7 +185,7 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
 }
 
 fn write_line(out: &mut String, text: std::fmt::Arguments<'_>) {
-    writeln!(out, "{text}").expect("a string takes all");
+    writeln!(out, "{text}").expect("writing to a string cannot fail");
 }
 
 #[cfg(test)]

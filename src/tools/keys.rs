@@ -34,7 +34,7 @@ pub struct Args {
     #[command(flatten)]
     servers: ConnectArgs,
     #[command(flatten)]
-    form: OutputFormat,
+    format: OutputFormat,
 }
 
 #[derive(clap::Args)]
@@ -110,7 +110,7 @@ pub enum Command {
         args: Args,
     },
     /// Run several operations atomically if conditions hold. Reads the transaction as JSON from standard input.
-    #[command(after_help = txn::FORM)]
+    #[command(after_help = txn::INPUT_HELP)]
     Txn {
         #[command(flatten)]
         args: Args,
@@ -133,13 +133,13 @@ pub enum Command {
 
 pub fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Get { get, args } => get.run(&mut args.servers.connect()?, args.form),
-        Command::Ls { ls, args } => ls.run(&mut args.servers.connect()?, args.form),
-        Command::Watch { watch, args } => watch.run(&mut args.servers.connect()?, args.form),
-        Command::Put { put, args } => put.run(&mut args.servers.connect()?, args.form),
-        Command::Del { del, args } => del.run(&mut args.servers.connect()?, args.form),
+        Command::Get { get, args } => get.run(&mut args.servers.connect()?, args.format),
+        Command::Ls { ls, args } => ls.run(&mut args.servers.connect()?, args.format),
+        Command::Watch { watch, args } => watch.run(&mut args.servers.connect()?, args.format),
+        Command::Put { put, args } => put.run(&mut args.servers.connect()?, args.format),
+        Command::Del { del, args } => del.run(&mut args.servers.connect()?, args.format),
         Command::Txn { args } => txn::run(&mut args.servers.connect()?),
-        Command::Lease { lease, args } => lease.run(&mut args.servers.connect()?, args.form),
+        Command::Lease { lease, args } => lease.run(&mut args.servers.connect()?, args.format),
         Command::Lock { lock, args } => lock.run(&args.servers),
     }
 }
@@ -215,7 +215,7 @@ fn kv_to_json(kv: &Kv, with_value: bool) -> Value {
 }
 
 /// Parses a hexadecimal lease id, as etcdctl prints it.
-fn lease_id(text: &str) -> Result<u64> {
+fn parse_lease_id(text: &str) -> Result<u64> {
     u64::from_str_radix(text, 16).map_err(|_| anyhow!("a lease id is a hexadecimal number"))
 }
 

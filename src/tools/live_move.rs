@@ -63,7 +63,7 @@ enum Step {
         #[command(flatten)]
         pause: PauseLimit,
         #[command(flatten)]
-        consent: Confirmation,
+        confirmation: Confirmation,
         #[command(flatten)]
         nodes: AdminTargets,
     },
@@ -72,7 +72,7 @@ enum Step {
         #[command(flatten)]
         pause: PauseLimit,
         #[command(flatten)]
-        consent: Confirmation,
+        confirmation: Confirmation,
         #[command(flatten)]
         nodes: AdminTargets,
     },
@@ -82,7 +82,7 @@ enum Step {
         #[arg(long)]
         detach: bool,
         #[command(flatten)]
-        consent: Confirmation,
+        confirmation: Confirmation,
         #[command(flatten)]
         nodes: AdminTargets,
     },
@@ -115,20 +115,20 @@ pub fn run(args: Args) -> Result<()> {
         Step::Rehearse(nodes) => {
             run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
         }
-        Step::Switch { ignore_clients, port_closed, pause, consent, nodes } => {
-            consent.confirm("Fence etcd, and make this cluster the primary?")?;
+        Step::Switch { ignore_clients, port_closed, pause, confirmation, nodes } => {
+            confirmation.confirm("Fence etcd, and make this cluster the primary?")?;
             let flags = query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
             let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
             println!("this cluster is the primary; no writes for {} ms", result["pause_ms"]);
             Ok(())
         }
-        Step::Back { pause, consent, nodes } => {
-            consent.confirm("Make etcd the primary again?")?;
+        Step::Back { pause, confirmation, nodes } => {
+            confirmation.confirm("Make etcd the primary again?")?;
             run_command(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms))
                 .map(|result| println!("etcd is the primary; no writes for {} ms", result["pause_ms"]))
         }
-        Step::Finish { detach, consent, nodes } => {
-            consent.confirm("End the move? This cannot be undone.")?;
+        Step::Finish { detach, confirmation, nodes } => {
+            confirmation.confirm("End the move? This cannot be undone.")?;
             print_seal(&nodes);
             run_command(&nodes, &format!("finish?{}", query(&[("detach", detach)])))?;
             println!("the move is over; remove the `move-*` keys from the configuration");
@@ -238,7 +238,8 @@ fn await_verification(nodes: &AdminTargets) -> Result<()> {
         let line = format!("{line}\n{}", status::as_text(&report["errors"]));
         if line != last_line && printed_at.elapsed() >= Duration::from_secs(1) {
             println!("{}", line.trim_end());
-            (last_line, printed_at) = (line, Instant::now());
+            last_line = line;
+            printed_at = Instant::now();
         }
         std::thread::sleep(2 * POLL_INTERVAL);
     }

@@ -87,9 +87,9 @@ fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()
     // The leader's log already contains the change. It is therefore committed once any node's commit index reaches the leader's
     // current last index.
     let last_index = crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
-    let is_committed = |reported: &NodeStatus| reported.number("commit").is_some_and(|commit| commit >= last_index);
-    let reported = nodes.wait_until("the change", |reported| reported.iter().any(is_committed))?;
-    reported.iter().find(|reported| is_committed(reported)).map_or(Ok(()), print_members)
+    let is_committed = |status: &NodeStatus| status.number("commit").is_some_and(|commit| commit >= last_index);
+    let statuses = nodes.wait_until("the change", |statuses| statuses.iter().any(is_committed))?;
+    statuses.iter().find(|status| is_committed(status)).map_or(Ok(()), print_members)
 }
 
 fn print_members(node: &NodeStatus) -> Result<()> {

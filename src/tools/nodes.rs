@@ -118,7 +118,8 @@ impl AdminTargets {
                             names.push(other.to_owned());
                         }
                     }
-                    (self.admin, self.cluster) = (names, None);
+                    self.admin = names;
+                    self.cluster = None;
                     return Ok(cluster);
                 }
                 Err(error) => failures.push(format!("{error:#}")),
@@ -130,14 +131,14 @@ impl AdminTargets {
     /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership, picks the one with the highest
     /// epoch.
     pub fn leader(&self) -> Result<NodeStatus> {
-        self.wait_for_node(|status| {
-            status.into_iter().filter(|status| status.leader_epoch().is_some()).max_by_key(NodeStatus::leader_epoch)
+        self.wait_for_node(|statuses| {
+            statuses.into_iter().filter(|status| status.leader_epoch().is_some()).max_by_key(NodeStatus::leader_epoch)
         })
     }
 
     /// Waits until some node knows a leader, and returns that node.
     pub fn node_with_leader(&self) -> Result<NodeStatus> {
-        self.wait_for_node(|status| status.into_iter().find(|status| status.number("leader").is_some()))
+        self.wait_for_node(|statuses| statuses.into_iter().find(|status| status.number("leader").is_some()))
     }
 
     fn wait_for_node(&self, choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>) -> Result<NodeStatus> {
@@ -230,15 +231,15 @@ struct NoLeaderReason {
 }
 
 /// Explains why none of these nodes is the leader, and whether waiting may help.
-fn explain_no_leader(status: &[NodeStatus]) -> NoLeaderReason {
+fn explain_no_leader(statuses: &[NodeStatus]) -> NoLeaderReason {
     let failures: Vec<String> =
-        status.iter().filter_map(|status| status.status.as_ref().err()).map(|error| format!("{error:#}")).collect();
-    if failures.len() == status.len() {
+        statuses.iter().filter_map(|status| status.status.as_ref().err()).map(|error| format!("{error:#}")).collect();
+    if failures.len() == statuses.len() {
         return NoLeaderReason { text: failures.join("\n"), is_transient: false };
     }
-    let reported_leader = status.iter().filter_map(|status| status.number("leader")).next();
+    let reported_leader = statuses.iter().filter_map(|status| status.number("leader")).next();
     if let Some(leader) = reported_leader {
-        let is_listed = status.iter().any(|status| status.number("node") == Some(leader));
+        let is_listed = statuses.iter().any(|status| status.number("node") == Some(leader));
         let text = format!("node {leader} is the leader; name its admin port too, with --admin");
         // Waiting may help in two cases. If the reported leader responded but does not claim leadership, an election is in
         // progress. If a node did not respond, it may be a leader that has just died.
@@ -246,8 +247,8 @@ fn explain_no_leader(status: &[NodeStatus]) -> NoLeaderReason {
     }
     let text = format!(
         "there is no leader: {} of {} named nodes respond; a majority of the voters must run and reach each other",
-        status.len() - failures.len(),
-        status.len()
+        statuses.len() - failures.len(),
+        statuses.len()
     );
     NoLeaderReason { text, is_transient: true }
 }

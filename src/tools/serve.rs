@@ -156,7 +156,8 @@ pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args> {
 pub fn load_owner(config: &mut Config) -> Result<bool> {
     let owner = runtime::data_dir_owner(config)?;
     if let Some(node) = owner {
-        (config.node, config.cluster) = (node, None);
+        config.node = node;
+        config.cluster = None;
     }
     Ok(owner.is_some())
 }

@@ -35,7 +35,7 @@ enum Action {
         #[arg(long = "stale")]
         existing: bool,
         #[command(flatten)]
-        kept: backup::BackupArgs,
+        backup: backup::BackupArgs,
         #[command(flatten)]
         nodes: AdminTargets,
     },
@@ -58,7 +58,7 @@ enum Action {
 pub fn run(args: Args) -> Result<()> {
     match args.action {
         Action::Save { file: Some(file), existing, nodes, .. } => save::save_to_file(&file, existing, &nodes),
-        Action::Save { file: None, existing, kept: backup, nodes } => backup.run(existing, nodes),
+        Action::Save { file: None, existing, backup, nodes } => backup.run(existing, nodes),
         Action::Verify { file } => {
             let (standalone, verified, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
             println!(

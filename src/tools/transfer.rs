@@ -27,9 +27,9 @@ pub fn run(args: &Args) -> Result<()> {
         let is_later_epoch = status.number("epoch") > epoch;
         status.number("leader").filter(|leader| is_later_epoch && Some(*leader) != old_id)
     };
-    let status =
-        args.nodes.wait_until("the transfer", |status| status.iter().any(|status| new_leader(status).is_some()))?;
-    let (new_leader, epoch) = status
+    let statuses =
+        args.nodes.wait_until("the transfer", |statuses| statuses.iter().any(|status| new_leader(status).is_some()))?;
+    let (new_leader, epoch) = statuses
         .iter()
         .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))
         .context("the new leader is gone again; see `quorate status`")?;

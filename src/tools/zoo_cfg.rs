@@ -152,7 +152,8 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
             }
             // One file contains the key and its certificates.
             "ssl.keyStore.location" => {
-                (args.tls_cert, args.tls_key) = (Some(value.into()), Some(value.into()));
+                args.tls_cert = Some(value.into());
+                args.tls_key = Some(value.into());
             }
             "ssl.trustStore.location" => args.tls_ca = Some(value.into()),
             "ssl.clientAuth" => {
@@ -161,7 +162,8 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
             }
             "ssl.quorum.keyStore.location" => {
                 let quorum_tls = quorum_tls.get_or_insert_with(tls::TlsOptions::default);
-                (quorum_tls.cert, quorum_tls.key) = (value.into(), value.into());
+                quorum_tls.cert = value.into();
+                quorum_tls.key = value.into();
             }
             "ssl.quorum.trustStore.location" => {
                 quorum_tls.get_or_insert_with(tls::TlsOptions::default).ca = Some(value.into());
@@ -214,7 +216,8 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
         let my_id = args.node.context("there are server.N lines, but no myid in dataDir to identify this server")?;
         let own_server = servers.iter().find(|server| server.id.0 == my_id);
         if let (None, Some((host, port))) = (client_port, own_server.and_then(|own_server| own_server.client.clone())) {
-            (client_port, client_address) = (Some(port), host);
+            client_port = Some(port);
+            client_address = host;
         }
         let quorum_tls =
             quorum_tls.filter(|quorum_tls| quorum_tls.ca.is_some() && !quorum_tls.cert.as_os_str().is_empty());

@@ -75,7 +75,7 @@ fn list(kind: AclKind, request: &Request, context: &Context<'_>, state: &State, 
     ready!(block_on(request, state, reply));
     let param = |name| request.param(name).filter(|value| !value.is_empty());
     let has_link = |name, ids: &[u8]| {
-        param(name).is_none_or(|id| ids.as_chunks().0.iter().any(|has_link| format_uuid(has_link) == *id))
+        param(name).is_none_or(|id| ids.as_chunks().0.iter().any(|linked_id| format_uuid(linked_id) == *id))
     };
     let service = param("servicename");
     let matches_filter = |grant: &Grant<'_>| {
@@ -96,10 +96,10 @@ fn list(kind: AclKind, request: &Request, context: &Context<'_>, state: &State, 
         let mut body = String::new();
         if kind == AclKind::Policy {
             // Lists omit a policy's rules.
-            let mut items = parse_fields(grant.body);
-            items.remove("Rules");
-            items.entry("Datacenters").or_insert(Value::Null);
-            body = Value::from(items).to_string();
+            let mut fields = parse_fields(grant.body);
+            fields.remove("Rules");
+            fields.entry("Datacenters").or_insert(Value::Null);
+            body = Value::from(fields).to_string();
         }
         let listed_body = if body.is_empty() { grant.body } else { &body[1..body.len() - 1] };
         put_record(out, kind, &id, &Grant { body: listed_body, ..grant }, &state.linked_names(&grant), include_secret);

@@ -71,7 +71,7 @@ pub fn put_method(request: &Request, context: &Context<'_>, state: &State, ops: 
     };
     let is_valid_name =
         name.len() <= 128 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl_s| ttl_s.0 / 1_000_000_000);
+    let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl| ttl.0 / 1_000_000_000);
     let error = match text("Type")? {
         _ if name.is_empty() => "no Name is set".into(),
         _ if !is_valid_name => "invalid Name. Only alphanumeric characters, '-' and '_' are allowed".into(),

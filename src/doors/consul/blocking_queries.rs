@@ -136,7 +136,8 @@ impl BlockingQueries {
     /// Wakes all groups and discards the evaluations planned for the current state.
     pub fn wake_all(&mut self) {
         self.woken.extend(self.groups.keys());
-        (self.ready, self.is_replaced) = (BTreeSet::new(), false);
+        self.ready = BTreeSet::new();
+        self.is_replaced = false;
     }
 
     /// Marks the woken groups as ready. Called when a catalog read returns, since its state includes all changes received so far.

@@ -237,14 +237,16 @@ impl CallRunner {
         if self.failure_count == 0 {
             self.server = datacenter.preferred_server.load(Ordering::Relaxed);
         }
-        (self.idle_time, self.input) = (None, Vec::new());
+        self.idle_time = None;
+        self.input = Vec::new();
         drop(self.charge.take());
         Step::Connect(datacenter.servers[self.server].clone())
     }
 
     fn next_server(&mut self) -> Step {
         let count = self.calls.queue[0].datacenter.servers.len();
-        (self.server, self.failure_count) = ((self.server + 1) % count, self.failure_count + 1);
+        self.server = (self.server + 1) % count;
+        self.failure_count = self.failure_count + 1;
         self.calls.queue[0].datacenter.preferred_server.store(self.server, Ordering::Relaxed);
         match self.failure_count < count && (self.calls.is_read_only || self.idle_time.is_none()) {
             true => self.connect(),

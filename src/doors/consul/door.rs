@@ -104,7 +104,8 @@ impl Consul {
             request.is_wait_over = self.edge.blocking_queries.is_replaced;
             self.shared_response = Some((group, LongResponse::new(request.into(), state, Nanos(0))));
         }
-        (self.state, self.edge.blocking_queries.is_replaced) = (None, false);
+        self.state = None;
+        self.edge.blocking_queries.is_replaced = false;
     }
 
     /// Runs a group's handler for one step. Once the response is ready, starts delivering it.
@@ -221,7 +222,8 @@ impl Door for Consul {
         let was_replaced = self.edge.blocking_queries.has_pending_reset;
         if self.edge.blocking_queries.wake(changes) {
             if self.edge.blocking_queries.has_pending_reset && !was_replaced {
-                (self.state, self.shared_response) = (None, None);
+                self.state = None;
+                self.shared_response = None;
             }
             self.read_state(sessions);
         }
@@ -263,7 +265,9 @@ impl Door for Consul {
     }
 
     fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        (self.edge.blocking_queries.has_pending_reset, self.state, self.shared_response) = (true, None, None);
+        self.edge.blocking_queries.has_pending_reset = true;
+        self.state = None;
+        self.shared_response = None;
         self.edge.blocking_queries.wake_all();
         self.read_state(sessions);
     }

@@ -50,7 +50,7 @@ query_prefix "" { policy = "read" }"#,
     },
     Template {
         name: "builtin/nomad-server",
-        description: "What a Nomad server needs",
+        description: "The permissions of a Nomad server",
         text: r#"acl = "write"
 mesh = "write"
 agent "{{.Name}}" { policy = "read" }
@@ -59,14 +59,14 @@ service_prefix "" { policy = "write" }"#,
     },
     Template {
         name: "builtin/nomad-client",
-        description: "What a Nomad client needs",
+        description: "The permissions of a Nomad client",
         text: r#"agent "{{.Name}}" { policy = "read" }
 node "{{.Name}}" { policy = "write" }
 service_prefix "" { policy = "write" }"#,
     },
     Template {
         name: "builtin/api-gateway",
-        description: "What an API gateway needs",
+        description: "The permissions of an API gateway",
         text: r#"mesh = "read"
 node_prefix "" { policy = "read" }
 service_prefix "" { policy = "read" }
@@ -79,8 +79,8 @@ const SCHEMA: &str = r#"{"type":"object","properties":{"name":{"type":"string","
 
 impl Template {
     fn find(name: &str) -> Result<&'static Template, String> {
-        let entry = TEMPLATES.iter().find(|template| template.name == name);
-        entry.ok_or_else(|| format!("no such ACL templated policy with Name {name:?}"))
+        let template = TEMPLATES.iter().find(|template| template.name == name);
+        template.ok_or_else(|| format!("no such ACL templated policy with Name {name:?}"))
     }
 
     fn needs_name(&self) -> bool {

@@ -80,7 +80,7 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
         rest.find(|c: char| c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}'))
     {
         out.extend_from_slice(&rest.as_bytes()[..offset]);
-        let special = rest[offset..].chars().next().expect("it was just found");
+        let special = rest[offset..].chars().next().expect("`find` returned the offset of a character");
         match special {
             '"' => out.extend_from_slice(b"\\\""),
             '\\' => out.extend_from_slice(b"\\\\"),
@@ -147,8 +147,8 @@ impl Indenter {
         self.input_bytes += json.len();
         for &byte in json {
             if self.in_string {
-                (self.in_string, self.is_escaped) =
-                    (byte != b'"' || self.is_escaped, byte == b'\\' && !self.is_escaped);
+                self.in_string = byte != b'"' || self.is_escaped;
+                self.is_escaped = byte == b'\\' && !self.is_escaped;
                 out.push(byte);
                 continue;
             }

@@ -294,7 +294,8 @@ impl Reply {
                 return None;
             }
             if let Some((number, is_visible)) = inspect(&key, record) {
-                (*max_index, *has_visible) = ((*max_index).max(number), *has_visible || is_visible);
+                *max_index = (*max_index).max(number);
+                *has_visible = *has_visible || is_visible;
             }
         }
         *is_measured = true;

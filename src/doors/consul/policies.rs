@@ -74,7 +74,7 @@ pub fn register_builtins(ops: &mut Ops) {
         (READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access"),
     ] {
         let text = policy_for_all(level);
-        let rules = compile(&text).expect("these are rules");
+        let rules = compile(&text).expect("the built-in policies are valid");
         let description = format!("A built-in policy that grants {description} to all Consul features");
         let body =
             hashed_body(schema::POLICY, &json!({ "Description": description, "Rules": text }), &[name.as_bytes()]);

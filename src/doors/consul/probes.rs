@@ -125,7 +125,7 @@ impl Maintainer {
             return self.leave(now, config, sessions);
         }
         let results = config.probe_results.take(CHECKS_PER_TURN);
-        let updates = results.into_iter().filter_map(|results| self.on_probe_result(now, results)).collect();
+        let updates = results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
         self.write_results(updates, sessions);
         self.continue_scan(now, config);
         self.evaluate_aliases(now, config, sessions);
@@ -136,7 +136,8 @@ impl Maintainer {
                 let cluster_view = cx.cluster_view();
                 let is_serving = cluster_view.leader.is_some() && is_member(cluster_view, cluster_view.node_id);
                 if is_serving && cluster_view.level >= LEVEL {
-                    (self.is_polling, self.completed_at_read) = (true, self.completed);
+                    self.is_polling = true;
+                    self.completed_at_read = self.completed;
                     cx.read(RealmId::Catalog, Consistency::Local, TOKEN_MAINTAINER, |out| out.push(QUERY_STATE));
                 }
             });
@@ -178,9 +179,9 @@ impl Maintainer {
             now = cx.now;
             self.send_heartbeat(cx, new_id, config, state);
         });
-        let (last_scan, time) = self.last_scan;
+        let (scanned_index, scanned_at) = self.last_scan;
         if self.scan.is_none()
-            && (state.topic_index(Topic::Probes) != last_scan || time.plus(FULL_SCAN_INTERVAL) <= now)
+            && (state.topic_index(Topic::Probes) != scanned_index || scanned_at.plus(FULL_SCAN_INTERVAL) <= now)
         {
             self.last_scan = (state.topic_index(Topic::Probes), now);
             let (state, applied_writes) = (state.clone(), self.completed_at_read);
@@ -197,7 +198,8 @@ impl Maintainer {
     /// unused id.
     fn send_heartbeat(&mut self, cx: &mut Cx<'_>, new_id: Id, config: &Config, state: &State) {
         let context = Context::new(config, cx.cluster_view());
-        (self.local_name, self.is_on_loopback) = (context.local_name(), context.is_on_loopback());
+        self.local_name = context.local_name();
+        self.is_on_loopback = context.is_on_loopback();
         let mut ops = Ops::new(new_id, None);
         let has_rejoined = self.stop_deadline.is_none() && host::has_left(state, &self.local_name);
         // Compare the stored node with the configuration, because the configured id or metadata may have changed while the server
@@ -316,7 +318,8 @@ impl Maintainer {
     /// Schedules the check's next probe. Returns the key, status and output to write, if any.
     fn on_probe_result(&mut self, now: Nanos, result: ProbeResult) -> Option<(Key, String, String)> {
         let tracker = self.trackers.get_mut(&result.key).filter(|tracker| tracker.in_flight == Some(result.number))?;
-        (tracker.in_flight, tracker.next_probe_at) = (None, now.plus(tracker.plan.interval));
+        tracker.in_flight = None;
+        tracker.next_probe_at = now.plus(tracker.plan.interval);
         self.queue.insert((tracker.next_probe_at, result.key.clone()));
         let (status, output) = tracker.record(now, result.status, &result.output)?;
         Some((result.key, status, output))

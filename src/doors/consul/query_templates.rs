@@ -23,10 +23,9 @@ impl<'a> TemplateScope<'a> {
     pub fn new(template: &Value, prefix: &'a str, name: &'a str) -> Result<TemplateScope<'a>, String> {
         let pattern = template["Regexp"].as_str().unwrap_or_default();
         let pattern = pattern::compile(pattern).map_err(|error| format!("Bad Regexp: {error}"))?;
-        let groups = pattern.captures(name).into_iter().flat_map(|items| {
-            let parts: Vec<&str> = items.iter().map(|part| part.map_or("", |part| part.as_str())).collect();
-            parts
-        });
+        let captures = pattern.captures(name);
+        let groups =
+            captures.iter().flat_map(|captures| captures.iter()).map(|group| group.map_or("", |group| group.as_str()));
         Ok(TemplateScope { prefix, name, matches: groups.collect(), expanded_bytes: Cell::new(0) })
     }
 

@@ -149,7 +149,8 @@ impl Reply {
 
     /// Replaces the status and body with an error. The headers set so far are kept.
     pub fn set_error(&mut self, error: ApiError) {
-        (self.status, self.content_type) = (error.status, TEXT);
+        self.status = error.status;
+        self.content_type = TEXT;
         self.headers.extend(error.header.map(|(name, value)| (name, value.into())));
         self.body = error.text.into_owned().into_bytes();
     }

@@ -76,7 +76,7 @@ pub struct Request {
     pub admin_token: String,
     /// The local state was not sufficient, so the request is being retried with a linearizable read.
     pub is_retry: bool,
-    pub(super) host: ClientAddress,
+    pub(super) client_address: ClientAddress,
     pub received_at: Nanos,
     /// The index that a blocking query has already seen. 0 for other requests.
     pub index: u64,
@@ -229,7 +229,7 @@ impl Request {
             token: String::new(),
             admin_token: String::from_utf8_lossy(http.headers.get(ADMIN_TOKEN_HEADER)).into(),
             is_retry: false,
-            host: ClientAddress(client_ip),
+            client_address: ClientAddress(client_ip),
             received_at: now,
             index: 0,
             was_missing: false,
@@ -354,7 +354,7 @@ impl Request {
     pub fn client_ip(&self) -> IpAddr {
         let is_blocking = self.route.method == "GET" && self.index > 0;
         debug_assert!(!is_blocking || self.depends_on_host(), "{} is shared between hosts", self.route.path);
-        self.host.0
+        self.client_address.0
     }
 
     /// Whether the response depends on the client's host.
@@ -367,7 +367,8 @@ impl Request {
     /// caller, path, parameters and encoding. It omits `index` and `wait`.
     pub fn group_key(&self) -> Vec<u8> {
         let encoding = [self.accepts_gzip, self.accepts_text, self.is_http10, self.was_missing].map(u8::from);
-        let host = if self.depends_on_host() { format!("{} {:?}", self.host.0, self.via) } else { String::new() };
+        let host =
+            if self.depends_on_host() { format!("{} {:?}", self.client_address.0, self.via) } else { String::new() };
         let params = self.params().filter(|(name, _)| !matches!(*name, "index" | "wait"));
         let params = params.flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let mut group_key = encoding.to_vec();

@@ -8,7 +8,7 @@ use quorate_realms::catalog::State;
 use quorate_realms::catalog::rules::Access::*;
 use quorate_realms::catalog::rules::Resource::*;
 
-use crate::agent::{self, checks, clients, health as local, monitor, services, telemetry};
+use crate::agent::{self, checks, clients, health as agent_health, monitor, services, telemetry};
 use crate::context::Context;
 use crate::error::ApiError;
 use crate::ops::{Ops, WriteResult};
@@ -91,8 +91,8 @@ pub static ROUTES: &[Route] = &[
     route("PUT", "/v1/agent/service/maintenance/", Permission(Service, ToWrite), ReadWrite(services::maintenance)),
     route("GET", "/v1/agent/service/", Permission(Service, ToRead), Read(services::read_service)),
     route("GET", "/v1/agent/services", Permission(Service, ToRead), Read(services::list)),
-    route("GET", "/v1/agent/health/service/id/", Permission(Service, ToRead), Read(local::by_id)),
-    route("GET", "/v1/agent/health/service/name/", Permission(Service, ToRead), Read(local::by_name)),
+    route("GET", "/v1/agent/health/service/id/", Permission(Service, ToRead), Read(agent_health::by_id)),
+    route("GET", "/v1/agent/health/service/name/", Permission(Service, ToRead), Read(agent_health::by_name)),
     route("PUT", "/v1/agent/maintenance", Permission(Node, ToWrite), ReadWrite(services::node_maintenance)),
     route("GET", "/v1/agent/members", Permission(Node, ToRead), Read(agent::members)),
     route("GET", "/v1/agent/self", Permission(Agent, ToRead), Read(agent::read_self)),

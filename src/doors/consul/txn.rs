@@ -237,7 +237,8 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
             put_failures(reply, failures.iter().map(|(index, error)| (*index, &error[..])));
             return end_read_only(request, reply);
         }
-        (reply.cursor.ops, reply.cursor.has_started) = (ops.payload, true);
+        reply.cursor.ops = ops.payload;
+        reply.cursor.has_started = true;
         reply.body.extend_from_slice(b"{\"Results\":[");
     }
     let progress = put_next_results(context, state, reply);

@@ -165,7 +165,7 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     });
     agent.apply_config(&agent.config);
     // Send the first heartbeat before accepting clients, so that their first requests find the node in the catalog.
-    let mut heartbeat = heartbeat::Heartbeater::default();
+    let mut heartbeat = heartbeat::Heartbeat::default();
     heartbeat.tick(&agent);
     agent.spawn_task(move |agent| heartbeat.run(agent));
     agent.spawn_task(|agent| sync::run_anti_entropy(agent));

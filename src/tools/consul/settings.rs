@@ -331,8 +331,8 @@ impl Settings {
         consul.consul_datacenter = Some(self.datacenter);
         consul.consul_datacenters = Some(self.datacenters).filter(|items| !items.is_empty());
         consul.consul_script_checks = Some(self.allows_scripts);
-        let defaults = https.map(default_conns_per_address).filter(|limit| *limit > 0);
-        consul.consul_max_conns_per_address = u32::try_from(self.conns_per_address).ok().or(defaults);
+        let default_limit = https.map(default_conns_per_address).filter(|limit| *limit > 0);
+        consul.consul_max_conns_per_address = u32::try_from(self.conns_per_address).ok().or(default_limit);
         if has_own_tls {
             consul.consul_tls = https;
             args.tls_client_auth =
@@ -368,7 +368,8 @@ impl Settings {
             config.host_tls = host_tls;
         }
         config.doors.consul.name = Some(self.name).filter(|name| !name.is_empty());
-        (config.doors.consul.node_id, config.doors.consul.node_meta) = (self.id, self.meta);
+        config.doors.consul.node_id = self.id;
+        config.doors.consul.node_meta = self.meta;
         config.doors.consul.secrets.default.set(&self.default_token);
         config.doors.consul_dns.token = config.doors.consul.secrets.default.clone();
         let fallback_token = if self.default_token.is_empty() { &self.management_token } else { &self.default_token };

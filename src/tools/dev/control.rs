@@ -50,7 +50,7 @@ fn handle_connection(mut stream: &UnixStream, handler: &mut impl FnMut(&str) -> 
     BufReader::new(stream).read_line(&mut line)?;
     match handler(line.trim()) {
         Ok(text) => writeln!(stream, "ok {text}"),
-        Err(error) => writeln!(stream, "no {error:#}"),
+        Err(error) => writeln!(stream, "error {error:#}"),
     }
 }
 

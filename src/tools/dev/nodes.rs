@@ -51,7 +51,7 @@ pub struct NodeSpec {
 
 impl NodeSpec {
     pub fn admin_address(&self) -> SocketAddr {
-        let port = self.ports.iter().find(|(door, _)| *door == "admin").expect("every node has one").1;
+        let port = self.ports.iter().find(|(door, _)| *door == "admin").expect("every node has an admin port").1;
         SocketAddr::from(([127, 0, 0, 1], port))
     }
 }
@@ -118,13 +118,13 @@ impl Cluster {
                 memory: (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN),
             })
         };
-        let mut spec = Cluster { nodes: (1..=count).map(spec).collect::<Result<_, _>>()? };
+        let mut cluster = Cluster { nodes: (1..=count).map(spec).collect::<Result<_, _>>()? };
         if existing == 0 {
-            spec.bootstrap(dir)?
+            cluster.bootstrap(dir)?
         } else {
-            spec.load_ports(dir, offset)?
+            cluster.load_ports(dir, offset)?
         }
-        Ok(spec)
+        Ok(cluster)
     }
 
     /// Formats a startup error. `DiskTooSmall` reports the space for one node, so it is scaled to match `--disk`, which covers

@@ -32,11 +32,11 @@ pub fn check_latency(config: &Config, report: &mut Report) {
         Ok(latencies) => latencies,
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             let message = format!("the file system of {} does not support direct writes", dir.display());
-            return report.bad("disk", message, "Put the data directory on ext4, xfs or btrfs.");
+            return report.critical("disk", message, "Put the data directory on ext4, xfs or btrfs.");
         }
         Err(error) => {
             let message = format!("nothing can be written in {}: {error}", dir.display());
-            return report.bad("disk", message, "Run this as the node's user, and check --data.");
+            return report.critical("disk", message, "Run this as the node's user, and check --data.");
         }
     };
     latencies.sort_unstable();
@@ -54,7 +54,7 @@ pub fn check_latency(config: &Config, report: &mut Report) {
         let remedy = "This is a RAM disk, or a disk that confirms writes too early: a power failure may lose data.";
         report.warn("disk", message, remedy);
     } else {
-        report.good("disk", message);
+        report.ok("disk", message);
     }
 }
 
@@ -83,7 +83,7 @@ pub fn check_space(config: &Config, report: &mut Report) {
     let dir = existing_dir(config);
     let (limit, used) = match disk_space::measure(dir, config.disk_limit) {
         Ok(measured) => measured,
-        Err(error) => return report.bad("space", format!("{}: {error}", dir.display()), "See --data."),
+        Err(error) => return report.critical("space", format!("{}: {error}", dir.display()), "See --data."),
     };
     let remedy = "Give the data directory more space (--disk, or its file system).";
     match DiskSpace::for_new_directory(limit) {
@@ -94,7 +94,7 @@ pub fn check_space(config: &Config, report: &mut Report) {
                 format_bytes(limit),
                 format_bytes(required_bytes)
             );
-            report.bad("space", message, remedy);
+            report.critical("space", message, remedy);
         }
         Ok(disk_space) => {
             let log_bytes = disk_space.params().log_bytes();
@@ -107,9 +107,9 @@ pub fn check_space(config: &Config, report: &mut Report) {
                 format_bytes(disk_space.state_limit())
             );
             if log_bytes < Params::default().log_bytes() / 4 {
-                report.note("space", message, format!("This is enough only for little data. {remedy}"));
+                report.info("space", message, format!("This is enough only for little data. {remedy}"));
             } else {
-                report.good("space", message);
+                report.ok("space", message);
             }
         }
     }

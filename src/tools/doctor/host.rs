@@ -16,13 +16,13 @@ pub fn check_clock(report: &mut Report) {
             run it on the host.";
         report.warn("clock", "this host's clock is not synchronised", remedy);
     } else {
-        report.good("clock", format!("it is synchronised, to {} ms at the worst", timex.maxerror / 1000));
+        report.ok("clock", format!("it is synchronised, to {} ms at the worst", timex.maxerror / 1000));
     }
 }
 
 pub fn check_io_uring(config: &Config, report: &mut Report) {
     match runtime::probe_ring() {
-        _ if config.runtime == Some(Runtime::Epoll) => report.good("io_uring", "it is disabled (--runtime epoll)"),
+        _ if config.runtime == Some(Runtime::Epoll) => report.ok("io_uring", "it is disabled (--runtime epoll)"),
         Err(error) => {
             let severity = if config.runtime.is_none() { "warning" } else { "critical" };
             report.error("io_uring", severity, &error);
@@ -32,7 +32,7 @@ pub fn check_io_uring(config: &Config, report: &mut Report) {
                 true => format!("with {feature}"),
                 false => format!("without {feature} (Linux {since})"),
             };
-            report.good("io_uring", format!("allowed, {}", runtime::ring_extras().map(describe).join(", ")));
+            report.ok("io_uring", format!("allowed, {}", runtime::ring_extras().map(describe).join(", ")));
         }
     }
 }
@@ -50,20 +50,20 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
             format!("{process} may have {limit} open, but needs {files_needed} for its connection limit"),
             format!("Raise the limit by `ulimit -Hn {files_needed}` (LimitNOFILE= in a systemd unit), or lower --max-connections."),
         ),
-        Some(limit) => report.good("open files", format!("{process} may have {limit} open, {files_needed} are enough")),
-        None => report.note("open files", "the limit cannot be read", "Run this as the node's user."),
+        Some(limit) => report.ok("open files", format!("{process} may have {limit} open, {files_needed} are enough")),
+        None => report.info("open files", "the limit cannot be read", "Run this as the node's user."),
     }
     let locked_bytes = runtime::locked_bytes(config.loops.len()) as u64;
     let kib = locked_bytes.div_ceil(1024);
     match hard_limit(&text, "Max locked memory") {
         _ if config.runtime == Some(Runtime::Epoll) => {}
-        Some(limit) if limit < locked_bytes => report.bad(
+        Some(limit) if limit < locked_bytes => report.critical(
             "locked memory",
             format!("{process} may lock {} KiB, and io_uring needs {kib}", limit / 1024),
             format!("Raise the limit by `ulimit -l {kib}` (LimitMEMLOCK= in a systemd unit), or lower --cores."),
         ),
-        Some(_) => report.good("locked memory", format!("{process} may lock the {kib} KiB that io_uring needs")),
-        None => report.note("locked memory", "the limit cannot be read", "Run this as the node's user."),
+        Some(_) => report.ok("locked memory", format!("{process} may lock the {kib} KiB that io_uring needs")),
+        None => report.info("locked memory", "the limit cannot be read", "Run this as the node's user."),
     }
 }
 

@@ -28,18 +28,18 @@ pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report
                          pass another --{door}."
                     ),
                 ),
-                Some((pid, name)) => report.bad(
+                Some((pid, name)) => report.critical(
                     "ports",
                     format!("{address}, the {door} port, is in use by process {pid}, {name}"),
                     format!("Stop that process, or pass another --{door}."),
                 ),
             },
-            Err(ErrorKind::PermissionDenied) => report.bad(
+            Err(ErrorKind::PermissionDenied) => report.critical(
                 "ports",
                 format!("this user may not listen at {address} for the {door} port"),
                 "Pass a port from 1024 on, or allow it by AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit.",
             ),
-            Err(error) => report.bad(
+            Err(error) => report.critical(
                 "ports",
                 format!("the {door} port cannot listen at {address}: {error}"),
                 format!("Pass an address that this host has, by --{door}."),
@@ -47,10 +47,10 @@ pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report
         }
     }
     if !free.is_empty() {
-        report.good("ports", format!("these ports are free: {}", free.join(", ")));
+        report.ok("ports", format!("these ports are free: {}", free.join(", ")));
     }
     if !node_ports.is_empty() {
-        report.good("ports", format!("the node listens at {}", node_ports.join(", ")));
+        report.ok("ports", format!("the node listens at {}", node_ports.join(", ")));
     }
 }
 

@@ -35,7 +35,10 @@ impl Redactor {
             .flat_map(|text| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())
             .filter(|line| line.len() >= 16 && !line.starts_with("-----"))
             .collect();
-        Redactor { patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("a test reads it")), secrets: lines }
+        Redactor {
+            patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("the patterns are valid")),
+            secrets: lines,
+        }
     }
 
     pub fn redact(&self, text: &str) -> String {

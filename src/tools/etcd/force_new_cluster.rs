@@ -36,8 +36,9 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
     }
     fs::create_dir(&new_dir).with_context(context)?;
     let (file, mut config) = (new_dir.join("state"), plan.config.clone());
-    (config.data_dir, config.cluster, config.members) =
-        (new_dir.clone(), None, vec![(config.node, plan.own_url.address.clone())]);
+    config.data_dir = new_dir.clone();
+    config.cluster = None;
+    config.members = vec![(config.node, plan.own_url.address.clone())];
     snapshot::replay_all(data_dir, &file)?;
     let cluster = snapshot::restore(&file, &config)?;
     fs::remove_file(&file)

@@ -298,27 +298,26 @@ impl Settings {
                 prefix,
                 self.tls13_only,
             )?;
-            let mut allowed_hosts: Vec<String> =
-                urls.into_iter().chain(advertised).map(|url| url.host().to_owned()).collect();
-            allowed_hosts.sort();
-            allowed_hosts.dedup();
-            certs_to_generate.extend(paths.clone().map(|paths| (paths, allowed_hosts, self.cert_validity_years)));
+            let mut hosts: Vec<String> = urls.into_iter().chain(advertised).map(|url| url.host().to_owned()).collect();
+            hosts.sort();
+            hosts.dedup();
+            certs_to_generate.extend(paths.clone().map(|paths| (paths, hosts, self.cert_validity_years)));
             Ok(paths)
         };
         let advertised_clients = urls_or_default(self.advertise_clients, 2379);
-        let doors = client_urls.iter().chain(&metrics).collect();
+        let client_listen_urls = client_urls.iter().chain(&metrics).collect();
         let host_tls = HostTls {
-            clients: paths(&self.client_tls, doors, &advertised_clients, "", "client")?,
+            clients: paths(&self.client_tls, client_listen_urls, &advertised_clients, "", "client")?,
             peers: paths(&self.peer_tls, listen_peer_urls.iter().collect(), &advertised, "peer-", "peer")?,
             ..HostTls::default()
         };
         let is_authenticated =
             host_tls.peers.as_ref().is_some_and(|paths| paths.ca.is_some()) || extra_args.peer_secret.is_some();
         let public_listener =
-            listen.iter().find(|(listener, candidate)| *listener == Listener::PEERS && !candidate.ip().is_loopback());
-        if let Some((_, candidate)) = public_listener.filter(|_| !is_authenticated) {
+            listen.iter().find(|(listener, address)| *listener == Listener::PEERS && !address.ip().is_loopback());
+        if let Some((_, address)) = public_listener.filter(|_| !is_authenticated) {
             warnings.push(format!(
-                "with these flags, members need no certificate at {candidate}: any client that reaches it can pose as a member; use \
+                "with these flags, members need no certificate at {address}: any client that reaches it can pose as a member; use \
                  https with --peer-trusted-ca-file, or give all members a peer-secret by --quorate-config"
             ));
         }
@@ -350,10 +349,11 @@ impl Settings {
         config.doors.etcd.name = Some(self.name);
         config.doors.etcd.has_v2 = self.has_v2;
         config.doors.etcd.has_peer_tls = own_url.is_tls;
-        (config.doors.etcd.cors_origins, config.doors.etcd.allowed_hosts) = (self.cors_origins, self.allowed_hosts);
+        config.doors.etcd.cors_origins = self.cors_origins;
+        config.doors.etcd.allowed_hosts = self.allowed_hosts;
         config.doors.etcd.storage_policy = config.doors.etcd.storage_policy.or(Some(storage_policy));
         config.doors.etcd.progress_interval = self.progress_interval.unwrap_or(config.doors.etcd.progress_interval);
-        let peer_urls = founders.iter().enumerate().filter(|(candidate, _)| *candidate != own_index);
+        let peer_urls = founders.iter().enumerate().filter(|(index, _)| *index != own_index);
         let peer_urls = peer_urls.flat_map(|(_, (_, urls))| urls.clone()).collect();
         Ok(StartupPlan {
             config,

@@ -52,7 +52,8 @@ impl Url {
 
     /// The address to listen at. As in etcd, the host must be an IP address or localhost.
     pub fn bind_address(&self) -> Result<SocketAddr> {
-        let port = self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("it was read with one");
+        let port =
+            self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("the parser requires a port");
         let ip = match self.host() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
             host => host.parse().map_err(|_| anyhow!("expected IP in URL for binding ({self})"))?,

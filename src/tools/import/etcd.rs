@@ -73,7 +73,8 @@ struct ImportStats {
 
 pub fn run(mut args: Args) -> Result<()> {
     if !args.from.is_empty() {
-        (args.keys.move_from, args.keys.move_servers) = (Some("etcd".into()), Some(args.from.clone()));
+        args.keys.move_from = Some("etcd".into());
+        args.keys.move_servers = Some(args.from.clone());
     }
     let cli_args = args.keys.clone();
     let mut config = match &args.flags[..] {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use quorate_client::{Client, Grant};
 use serde_json::json;
 
-use super::{OutputFormat, lease_id, print_line};
+use super::{OutputFormat, parse_lease_id, print_line};
 
 #[derive(clap::Subcommand)]
 pub enum Lease {
@@ -14,17 +14,17 @@ pub enum Lease {
     Grant { seconds: u64 },
     /// Renew a lease, which resets its TTL.
     Renew {
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: u64,
     },
     /// Show a lease's remaining time and attached keys.
     Show {
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: u64,
     },
     /// Revoke a lease and delete its keys.
     Revoke {
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: u64,
     },
     /// Print all leases.

@@ -58,7 +58,7 @@ const EXIT_NOT_STARTED: u8 = 127;
 impl LockSession<'_> {
     fn run(&mut self, lock: &Lock) -> Result<ExitCode> {
         let Some(revision) = self.acquire(&lock.name)? else { return Ok(ExitCode::FAILURE) };
-        let (program, args) = lock.command.split_first().expect("clap has asked for it");
+        let (program, args) = lock.command.split_first().expect("clap requires the command");
         let spawned = Command::new(program).args(args).env("QUORATE_LOCK_REVISION", revision.to_string()).spawn();
         let Ok(mut child) = spawned.inspect_err(|error| eprintln!("quorate: {program}: {error}")) else {
             return Ok(EXIT_NOT_STARTED.into());
@@ -68,12 +68,12 @@ impl LockSession<'_> {
             if let Some(status) = child.try_wait()? {
                 return Ok(status.code().map_or(ExitCode::FAILURE, |code| (code as u8).into()));
             }
-            let has_lost = !self.keep_alive();
-            if !is_signalled && (has_lost || self.stopped.load(Ordering::Relaxed)) {
+            let is_lock_lost = !self.keep_alive();
+            if !is_signalled && (is_lock_lost || self.stopped.load(Ordering::Relaxed)) {
                 is_signalled = true;
                 kill_process(Pid::from_child(&child), Signal::TERM).ok();
             }
-            if has_lost {
+            if is_lock_lost {
                 child.wait()?;
                 bail!(
                     "no server responded for {:?}: the lock is lost, and the command was stopped",

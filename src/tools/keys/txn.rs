@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{EXIT_NO_MATCH, key_range, kv_to_json, print_line};
 
-pub const FORM: &str = r#"Each part may be left out:
+pub const INPUT_HELP: &str = r#"Each part may be left out:
 
   { "if":   [ {"key": "a", "value": "1"}, {"key": "b", "version": 0}, {"key": "c", "is": "<", "modified": 900} ],
     "then": [ {"put": "a", "value": "2"}, {"del": "old/", "prefix": true}, {"get": "b"} ],
@@ -166,7 +166,7 @@ mod tests {
     /// The example in `--help` must be valid.
     #[test]
     fn the_example_is_a_transaction() {
-        let (from, to) = (FORM.find('{').unwrap(), FORM.rfind("] }").unwrap() + 3);
-        assert_eq!(parse_txn(&FORM[from..to]).unwrap().nodes[0].then.len(), 3);
+        let (from, to) = (INPUT_HELP.find('{').unwrap(), INPUT_HELP.rfind("] }").unwrap() + 3);
+        assert_eq!(parse_txn(&INPUT_HELP[from..to]).unwrap().nodes[0].then.len(), 3);
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use quorate_client::{self as client, Client, Delete};
 use serde_json::json;
 
-use super::{EXIT_NO_MATCH, OutputFormat, key_range, lease_id, print_line};
+use super::{EXIT_NO_MATCH, OutputFormat, key_range, parse_lease_id, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -16,7 +16,7 @@ pub struct Put {
     /// The value; without it, standard input is read.
     value: Option<String>,
     /// Attach the key to this lease.
-    #[arg(long, value_name = "LEASE", value_parser = lease_id)]
+    #[arg(long, value_name = "LEASE", value_parser = parse_lease_id)]
     lease: Option<u64>,
 }
 

@@ -33,7 +33,7 @@ pub struct Args {
     log: PathBuf,
     /// The last batch to apply, by its number or by a time such as 2026-12-31T14:03:00Z on the leader's clock [default: the last
     /// one in the log]
-    #[arg(long, value_name = "BATCH|TIME", value_parser = until)]
+    #[arg(long, value_name = "BATCH|TIME", value_parser = parse_target)]
     until: Option<ReplayTarget>,
     /// The output snapshot file, which must not exist.
     #[arg(long, value_name = "FILE")]
@@ -47,7 +47,7 @@ enum ReplayTarget {
     Time(u64),
 }
 
-fn until(text: &str) -> Result<ReplayTarget> {
+fn parse_target(text: &str) -> Result<ReplayTarget> {
     let batch = text.parse().ok().map(|index| ReplayTarget::Batch(Index(index)));
     batch
         .or_else(|| date::parse(text).map(ReplayTarget::Time))

@@ -64,9 +64,9 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
         request_snapshot()?["index"].as_u64().context("the leader runs an older release; pass --stale")?;
     let (start, mut previous_index) = (Instant::now(), None);
     loop {
-        let status = nodes.fetch_statuses()?;
-        let index = status.iter().filter_map(|status| status.number("snapshot")).max();
-        if let Some(source) = status.into_iter().find(|status| status.number("snapshot") >= Some(target_index)) {
+        let statuses = nodes.fetch_statuses()?;
+        let index = statuses.iter().filter_map(|status| status.number("snapshot")).max();
+        if let Some(source) = statuses.into_iter().find(|status| status.number("snapshot") >= Some(target_index)) {
             return Ok(source.endpoint);
         }
         // An earlier snapshot has just finished. The request was ignored while that one was in progress, so repeat it.

@@ -22,7 +22,7 @@ pub struct StandaloneFile {
 
 impl BlockingDisk for StandaloneFile {
     fn files(&mut self) -> Result<Vec<(ports::File, u64)>, DiskFault> {
-        let length = self.file.metadata().map_err(|e| self.fault("look", 0, &e))?.len();
+        let length = self.file.metadata().map_err(|e| self.fault("stat", 0, &e))?.len();
         Ok(vec![(ports::File::Snapshot(self.index), length)])
     }
 
@@ -92,7 +92,7 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
     }
 }
 
-const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is no snapshot; `snapshot replay --log DIR --to FILE` makes one from the whole data directory";
+const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is not a snapshot; `snapshot replay --log DIR --to FILE` makes one from the whole data directory";
 
 /// Verifies the checksums of a snapshot file without loading it. Rejects a checkpoint root.
 pub fn verify(path: &Path) -> Result<Trailer> {

@@ -74,7 +74,8 @@ impl Ensemble {
     /// authentication.
     pub fn apply_to(self, config: &mut Config, zoo_args: &config::Args, is_bootstrap: bool) -> Result<Option<String>> {
         if config.members.is_empty() {
-            (config.members, config.learners) = (self.members, self.observers);
+            config.members = self.members;
+            config.learners = self.observers;
             if is_bootstrap {
                 config.cluster.get_or_insert(self.cluster);
             }

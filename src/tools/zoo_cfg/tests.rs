@@ -43,7 +43,7 @@ fn an_ensembles_configuration_is_read() {
     assert_eq!(ensemble.members, [(NodeId(1), "zk1:2888".into()), (NodeId(2), "zk2:2888".into())]);
     assert_eq!(ensemble.listen, SocketAddr::from(([10, 0, 0, 2], 2888)));
     let other = parse_config(text, "1").unwrap().ensemble.unwrap();
-    assert_eq!(other.cluster, ensemble.cluster, "every node finds the same name");
+    assert_eq!(other.cluster, ensemble.cluster, "every node derives the same cluster id");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn members_do_not_authenticate_each_other_by_default() {
     assert!(config.cluster.is_some());
     let secret = config::Args { peer_secret: Some("/secret".into()), ..config::Args::default() };
     let (config, warning) = apply(secret, false);
-    assert_eq!((config.cluster, warning), (None, None), "a directory that is there knows its cluster");
+    assert_eq!((config.cluster, warning), (None, None), "an existing directory has its own cluster id");
 }
 
 #[test]

@@ -112,7 +112,8 @@ impl ArchiveReader {
                 Some(_) if rest.is_empty() => break,
                 Some((name, remaining, _)) => {
                     let (part, tail) = rest.split_at(rest.len().min(*remaining as usize));
-                    (*remaining, rest) = (*remaining - part.len() as u64, tail);
+                    *remaining = *remaining - part.len() as u64;
+                    rest = tail;
                     self.hasher.update(part);
                     match &**name {
                         "state.bin" => self.record.extend_from_slice(part),
@@ -178,7 +179,8 @@ impl ArchiveReader {
             return Err(ArchiveError::RecordTooLarge);
         }
         // Doubling the threshold keeps the cost linear for a long record that arrives in many parts.
-        (self.record, self.retry_len) = (rest.to_vec(), 2 * rest.len());
+        self.record = rest.to_vec();
+        self.retry_len = 2 * rest.len();
         Ok(())
     }
 

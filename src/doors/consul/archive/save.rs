@@ -75,7 +75,9 @@ impl ArchiveCursor {
         if !self.is_measured {
             self.size += part.len() as u64;
             if is_last {
-                (self.table, self.next_key, self.is_measured) = (0, Vec::new(), true);
+                self.table = 0;
+                self.next_key = Vec::new();
+                self.is_measured = true;
             }
             return false;
         }
@@ -126,7 +128,8 @@ impl ArchiveCursor {
                 remaining -= 1;
                 put_record(out, state, *table, &key.to_vec(), record);
             }
-            (self.table, self.next_key) = (self.table + 1, Vec::new());
+            self.table = self.table + 1;
+            self.next_key = Vec::new();
         }
         if let Some(setting) = state.autopilot_config() {
             let mut config = parse_fields(setting.body);

@@ -127,7 +127,7 @@ fn put_records(
             let target = match result {
                 LookupResult::ReverseNode(node) => format!("{node}.node.{datacenter}.{domain}"),
                 LookupResult::ReverseService(service) => format!("{service}.service.{datacenter}.{domain}"),
-                _ => unreachable!("one of the two"),
+                _ => unreachable!("the outer match allows only these results"),
             };
             response.add(|response| {
                 response.put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, &target)).map(drop)

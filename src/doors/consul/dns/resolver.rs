@@ -210,7 +210,7 @@ fn get_or_build<'a>(
     change_index: u64,
     build: impl FnOnce() -> (Vec<Instance>, u64),
 ) -> &'a [Instance] {
-    if !cache.get(name).is_some_and(|cache| cache.is_valid(now, change_index)) {
+    if !cache.get(name).is_some_and(|cached| cached.is_valid(now, change_index)) {
         let (instances, scanned) = build();
         if scanned == 0 {
             return &[]; // Unknown names are not cached.

@@ -34,9 +34,9 @@ pub struct Registry {
     checks: BTreeMap<String, Entry>,
     /// The number of probes started.
     #[serde(skip)]
-    started: u64,
+    probe_count: u64,
     #[serde(skip)]
-    threads: ProbeSlots,
+    probe_slots: ProbeSlots,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -44,18 +44,19 @@ struct Entry {
     body: Map<String, Value>,
     token: String,
     /// Whether the entry comes from a configuration file.
-    is_of_file: bool,
+    #[serde(alias = "is_of_file")]
+    is_from_file: bool,
     /// Whether this version of the entry has been sent to a server.
     #[serde(skip)]
     is_sent: bool,
     /// For a service, its catalog row after the last sync. A different row later reveals an external change.
     #[serde(skip)]
-    listed: Option<Value>,
+    synced_row: Option<Value>,
     /// For a check, whether its latest status, from the catalog or from a probe, is critical.
     #[serde(skip)]
     is_critical: bool,
     #[serde(skip)]
-    watch: Option<CheckTracker>,
+    tracker: Option<CheckTracker>,
     /// The check's last recorded status and output, and whether they must still be sent to a server.
     #[serde(skip)]
     result: Option<(String, String, bool)>,
@@ -113,14 +114,15 @@ impl Registry {
 
     /// Replaces all registrations that come from configuration files. Each change is paired with its ACL token.
     pub fn replace_files(&mut self, changes: Vec<(Change, String)>) {
-        let old: BTreeMap<_, _> = self.checks.extract_if(.., |_, check| check.is_of_file).collect();
-        self.services.retain(|_, service| !service.is_of_file);
+        let old: BTreeMap<_, _> = self.checks.extract_if(.., |_, check| check.is_from_file).collect();
+        self.services.retain(|_, service| !service.is_from_file);
         for (change, token) in changes {
-            self.put(change, || Entry { token: token.clone(), is_of_file: true, ..Entry::default() });
+            self.put(change, || Entry { token: token.clone(), is_from_file: true, ..Entry::default() });
         }
         for (id, old) in old {
             if let Some(new) = self.checks.get_mut(&id).filter(|new| new.body == old.body) {
-                (new.watch, new.result) = (old.watch, old.result);
+                new.tracker = old.tracker;
+                new.result = old.result;
             }
         }
         let has_service = |id: &str| id.is_empty() || self.services.contains_key(&id.to_ascii_lowercase());
@@ -148,7 +150,8 @@ impl Registry {
             // Keep the probe schedule and the last result of an unchanged check. Clients repeat their registrations, and a repeat
             // must not postpone the probes.
             if let Some(old) = self.checks.remove(&id).filter(|old| old.body == new.body) {
-                (new.watch, new.result) = (old.watch, old.result);
+                new.tracker = old.tracker;
+                new.result = old.result;
             }
             self.checks.insert(id, new);
         }
@@ -168,7 +171,7 @@ impl Registry {
     ) -> Vec<Probe> {
         let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
-            let tracker = check.watch.get_or_insert_with(|| {
+            let tracker = check.tracker.get_or_insert_with(|| {
                 let definition = CheckDefinition::parse(&check.body)
                     .unwrap_or_default()
                     .registered_by(Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) });
@@ -183,14 +186,12 @@ impl Registry {
                 )
             });
             if tracker.next_probe_at <= now && tracker.in_flight.is_none() {
-                self.started += 1;
-                let (number, on_done) = (self.started, on_done.clone());
+                self.probe_count += 1;
+                let (number, on_done) = (self.probe_count, on_done.clone());
                 let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-                probes.extend(
-                    tracker.start(&self.threads, now, number, policy, move |status, output| {
-                        on_done(number, status, output)
-                    }),
-                );
+                probes.extend(tracker.start(&self.probe_slots, now, number, policy, move |status, output| {
+                    on_done(number, status, output)
+                }));
             }
         }
         probes
@@ -199,12 +200,13 @@ impl Registry {
     /// Records the result of a probe. Returns true if an update must be sent to a server.
     pub fn on_probe_result(&mut self, now: Nanos, number: u64, status: &str, output: &str) -> bool {
         let is_match =
-            |check: &&mut Entry| check.watch.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number));
-        let Some(Entry { watch: Some(tracker), result, is_critical, .. }) = self.checks.values_mut().find(is_match)
+            |check: &&mut Entry| check.tracker.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number));
+        let Some(Entry { tracker: Some(tracker), result, is_critical, .. }) = self.checks.values_mut().find(is_match)
         else {
             return false;
         };
-        (tracker.in_flight, tracker.next_probe_at) = (None, now.plus(tracker.plan.interval));
+        tracker.in_flight = None;
+        tracker.next_probe_at = now.plus(tracker.plan.interval);
         let Some((status, output)) = tracker.record(now, status, output) else { return false };
         *is_critical = status == CRITICAL;
         *result = Some((status, output, true));
@@ -214,8 +216,8 @@ impl Registry {
     /// Takes the check updates that have not been sent to a server yet.
     pub fn take_updates(&mut self) -> Vec<Call> {
         let call = |check: &mut Entry| {
-            let (status, output, is_new) = check.result.as_mut()?;
-            let body = std::mem::take(is_new).then(|| json!({"Status": status, "Output": output}))?;
+            let (status, output, is_unsent) = check.result.as_mut()?;
+            let body = std::mem::take(is_unsent).then(|| json!({"Status": status, "Output": output}))?;
             Some(
                 check
                     .call(format!("/v1/agent/check/update/{}", percent_encode(check.text("CheckID").as_bytes())), body),
@@ -228,7 +230,7 @@ impl Registry {
     pub fn mark_unsynced(&mut self) {
         for entry in self.services.values_mut().chain(self.checks.values_mut()) {
             entry.is_sent = false;
-            entry.result.iter_mut().for_each(|(_, _, is_new)| *is_new = true);
+            entry.result.iter_mut().for_each(|(_, _, is_unsent)| *is_unsent = true);
         }
     }
 
@@ -250,7 +252,7 @@ impl Registry {
             let status = checks.get(id).and_then(|row| row["Status"].as_str());
             check.is_sent &= status.is_some();
             check.is_critical = status == Some(CRITICAL);
-            check.result.iter_mut().for_each(|(local, _, is_new)| *is_new |= status != Some(local));
+            check.result.iter_mut().for_each(|(local, _, is_unsent)| *is_unsent |= status != Some(local));
         }
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
@@ -260,9 +262,11 @@ impl Registry {
                 service.body.insert("Tags".into(), tags);
             }
             let local: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
-            let is_intact = catalog_row.is_some() && (service.listed.is_none() || service.listed == catalog_row);
+            let is_intact =
+                catalog_row.is_some() && (service.synced_row.is_none() || service.synced_row == catalog_row);
             let is_synced = service.is_sent && is_intact && local.iter().all(|check| check.is_sent);
-            (service.is_sent, service.listed) = (true, catalog_row.filter(|_| is_synced));
+            service.is_sent = true;
+            service.synced_row = catalog_row.filter(|_| is_synced);
             if !is_synced {
                 // Register the service and its checks in one call, because a service without checks would appear healthy.
                 let mut body = Value::from(service.body.clone());

@@ -157,8 +157,8 @@ impl ProbeProtocol for HttpProbe {
                 Step::Done(CRITICAL, format!("net/http: invalid method {:?}", self.method))
             }
             Event::Started => match Url::parse(&self.url) {
-                Some(current_url) => {
-                    self.current_url = current_url;
+                Some(url) => {
+                    self.current_url = url;
                     self.connect()
                 }
                 None => {

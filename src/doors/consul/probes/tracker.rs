@@ -88,7 +88,8 @@ impl CheckTracker {
     /// Adopts the status and output from the catalog.
     pub fn adopt(&mut self, check: &Check<'_>) {
         if !self.is_in_sync(check) {
-            (self.status, self.output) = (check.status.into(), check.output.into());
+            self.status = check.status.into();
+            self.output = check.output.into();
         }
     }
 
@@ -118,17 +119,21 @@ impl CheckTracker {
         if !has_changed {
             return None;
         }
-        (self.status, self.output, self.last_write_at) = (status.into(), output.into(), now);
+        self.status = status.into();
+        self.output = output.into();
+        self.last_write_at = now;
         Some((status.into(), output.into()))
     }
 
     /// Applies the thresholds for consecutive results. Returns `None` until one is reached.
     fn apply_thresholds<'a>(&mut self, status: &'a str) -> Option<&'a str> {
         if status != CRITICAL {
-            (self.successes, self.failures) = (self.successes + 1, 0);
+            self.successes = self.successes + 1;
+            self.failures = 0;
             return (self.successes >= self.plan.success_threshold).then_some(status);
         }
-        (self.successes, self.failures) = (0, self.failures + 1);
+        self.successes = 0;
+        self.failures = self.failures + 1;
         match self.failures {
             failures if failures >= self.plan.critical_threshold => Some(status),
             failures if failures >= self.plan.warning_threshold => Some("warning"),
@@ -166,10 +171,10 @@ mod tests {
         );
         let mut record =
             |status: &str| tracker.record(Nanos(1), status, status).map(|(status, _)| status).unwrap_or_default();
-        assert_eq!(record("critical"), "critical", "the first finding counts at once");
+        assert_eq!(record("critical"), "critical", "the first result takes effect at once");
         assert_eq!([record("passing"), record("passing")], ["", "passing"]);
         let statuses = [record("critical"), record("critical"), record("critical"), record("critical")];
-        assert_eq!(statuses, ["", "warning", "critical", ""], "and what is known is not written again");
+        assert_eq!(statuses, ["", "warning", "critical", ""], "an unchanged status is not written again");
     }
 
     #[test]

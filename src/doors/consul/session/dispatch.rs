@@ -121,7 +121,7 @@ impl Session {
         state: Option<&Arc<State>>,
     ) {
         match write_ops.check_size(PAYLOAD_MAX).and(plan) {
-            Ok(WritePlan::Commit(finish)) => {
+            Ok(WritePlan::Commit(respond)) => {
                 let denials = state.map(|state| state.denials(&write_ops.payload)).unwrap_or_default();
                 if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&write_ops.payload)) {
                     // Denied writes and no-ops skip the log. Confirm with a linearizable read first, because the local state may
@@ -133,11 +133,11 @@ impl Session {
                         ApplyResult { succeeded: true, body: &denials, is_rejected: !denials.is_empty() },
                         Reply::default(),
                     );
-                    let result = finish(&request, &applied, &mut reply).map(|()| Progress::Done);
+                    let result = respond(&request, &applied, &mut reply).map(|()| Progress::Done);
                     return self.finish(edge, cx, request, reply, result);
                 }
                 cx.write(&catalog_write(ops::WRITE), 0, |out| out.extend_from_slice(&write_ops.payload));
-                self.pending = Pending::Outcome(request, finish);
+                self.pending = Pending::Outcome(request, respond);
             }
             Ok(WritePlan::ResetTimer(timer)) => {
                 edge.refreshes.push(cx.now, cx.conn, timer, &write_ops.payload);

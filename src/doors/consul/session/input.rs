@@ -144,15 +144,15 @@ impl Session {
     }
 
     pub(crate) fn on_outcome(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, outcome: Outcome<'_>) {
-        let (request, finish) = match std::mem::take(&mut self.pending) {
-            Pending::Outcome(request, finish) => (request, finish),
+        let (request, respond) = match std::mem::take(&mut self.pending) {
+            Pending::Outcome(request, respond) => (request, respond),
             Pending::Staged(restore) => return self.on_staged(edge, cx, restore, outcome),
             _ => return,
         };
         let mut reply = Reply::default();
         let result = match outcome {
             Outcome::Done { reply: bytes, .. } => {
-                ApplyResult::decode(bytes).and_then(|applied| finish(&request, &applied, &mut reply))
+                ApplyResult::decode(bytes).and_then(|applied| respond(&request, &applied, &mut reply))
             }
             Outcome::Unknown => Err(ApiError::new(500, LEADERSHIP_LOST)),
         };

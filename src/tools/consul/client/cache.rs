@@ -39,7 +39,8 @@ impl<T: Clone> Cache<T> {
             return;
         }
         if *used + bytes > BYTES_MAX {
-            (*old, *used) = (std::mem::take(new), 0);
+            *old = std::mem::take(new);
+            *used = 0;
         }
         *used += bytes;
         new.insert(key, Entry { value, bytes, stored_at: Instant::now() });

@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub struct Heartbeater {
+pub struct Heartbeat {
     /// The current server had no leader in the last round.
     was_leaderless: bool,
     /// The last message logged, used to suppress repeats.
@@ -64,7 +64,7 @@ impl Agent {
     }
 }
 
-impl Heartbeater {
+impl Heartbeat {
     pub fn run(mut self, agent: &Agent) {
         loop {
             std::thread::sleep(INTERVAL);

@@ -35,7 +35,7 @@ fn an_agents_file_becomes_a_configuration() {
             colour = "red"
         "#;
     let plan = build_plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
-    assert_eq!(plan.endpoint, Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())), "a flag counts more than a file");
+    assert_eq!(plan.endpoint, Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())), "a flag overrides a file");
     assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
     assert_eq!((plan.config.log, &plan.config.data_dir), (tracing::Level::ERROR, &PathBuf::from("/d")));
     let consul = &plan.config.doors.consul;
