@@ -1,7 +1,6 @@
 //! Measures the disk limit of a data directory, which is the smaller of the configured limit and the space available on the file
 //! system. The measurement repeats every few seconds, because other programs use the file system too.
 
-use std::ffi::CString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -30,15 +29,7 @@ pub fn space_per_node(dir: &Path, nodes: u64) -> io::Result<u64> {
 
 /// Returns `used` plus the free space of the file system, minus the reserve.
 fn available_bytes(dir: &Path, used: u64) -> io::Result<u64> {
-    let path = CString::new(dir.as_os_str().as_bytes())?;
-    // SAFETY: all zeros are a valid `statvfs`, which the call fills; the path ends with a zero byte.
-    let stat = unsafe {
-        let mut stat: libc::statvfs = std::mem::zeroed();
-        if libc::statvfs(path.as_ptr(), &mut stat) != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        stat
-    };
+    let stat = rustix::fs::statvfs(dir)?;
     let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
     Ok((free + used).saturating_sub((total / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())))
 }

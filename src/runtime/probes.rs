@@ -1,7 +1,7 @@
 //! Runs probes of other hosts, such as health checks. A probe uses blocking I/O, so it runs on a thread outside the event loops.
 
 use std::collections::VecDeque;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -158,7 +158,7 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
                 Instant::now() < deadline && !interrupter.is_cancelled()
             }) {
                 Ok((code, output)) => protocol.on_event(Event::Exited(code, &output)),
-                Err(error) => protocol.on_event(Event::Failed { reason: error, is_reachable: true }),
+                Err(error) => protocol.on_event(Event::Failed { reason: error.to_string(), is_reachable: true }),
             },
         };
     }
@@ -322,12 +322,12 @@ fn run_program(
     args: &[String],
     timeout: Duration,
     should_continue: impl Fn() -> bool,
-) -> Result<(Option<i32>, Vec<u8>), String> {
-    let (program, rest) = args.split_first().ok_or("there is no program to run")?;
+) -> io::Result<(Option<i32>, Vec<u8>)> {
+    let (program, rest) = args.split_first().ok_or_else(|| io::Error::other("there is no program to run"))?;
     let mut command = Command::new(program);
     command.args(rest).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
-    let mut child = command.spawn().map_err(|error| format!("{program}: {error}"))?;
+    let mut child = command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
     let (out, err) = (child.stdout.take(), child.stderr.take());
     let read = |pipe: Option<Box<dyn Read + Send>>| {
         std::thread::spawn(move || {
@@ -348,7 +348,7 @@ fn run_program(
                 // SAFETY: the child has not been reaped yet, so its process group id cannot have been reused.
                 unsafe { libc::killpg(child.id() as i32, libc::SIGKILL) };
                 let _ = child.wait();
-                return Err(format!("Timed out ({timeout:?}) running check"));
+                return Err(io::Error::other(format!("Timed out ({timeout:?}) running check")));
             }
         }
     };

@@ -10,6 +10,7 @@ use quorate_doors::{self as doors, Host};
 use quorate_journal::OpenError;
 use quorate_pipeline::peer::Secrets;
 use quorate_tls as tls;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::{Config, ConfigError, Runtime};
 use crate::dir::{DirError, retry_while_busy};
@@ -107,7 +108,7 @@ pub fn recommended_file_limit(config: &Config) -> u64 {
 
 /// The number of files that this process may have open.
 pub fn files_max() -> u64 {
-    get_rlimit(libc::RLIMIT_NOFILE).0
+    get_rlimit(Resource::Nofile).0
 }
 
 /// The limit of client connections per loop: the configured number, or fewer if this process may not open so many files.
@@ -130,10 +131,10 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
             }
         },
     };
-    let (soft, hard) = get_rlimit(libc::RLIMIT_NOFILE);
+    let (soft, hard) = get_rlimit(Resource::Nofile);
     let target_limit = files_needed(config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX), config).min(hard);
     if soft < target_limit {
-        set_rlimit(libc::RLIMIT_NOFILE, target_limit, hard);
+        set_soft_limit(Resource::Nofile, target_limit);
     }
     let wanted = recommended_file_limit(config);
     if hard < wanted {
@@ -221,12 +222,12 @@ pub fn probe_ring() -> Result<(), StartError> {
 
 fn check_locked_memory(loops: usize) -> Result<(), StartError> {
     let required = locked_bytes(loops) as u64;
-    let (soft, hard) = get_rlimit(libc::RLIMIT_MEMLOCK);
+    let (soft, hard) = get_rlimit(Resource::Memlock);
     if hard < required {
         return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required.div_ceil(1024) });
     }
     if soft < required {
-        set_rlimit(libc::RLIMIT_MEMLOCK, hard, hard);
+        set_soft_limit(Resource::Memlock, hard);
     }
     Ok(())
 }
@@ -309,17 +310,14 @@ fn slow_clock_source() -> Option<Arc<str>> {
 }
 
 /// Returns the soft and the hard limit.
-fn get_rlimit(resource: libc::__rlimit_resource_t) -> (u64, u64) {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel fills the struct that the pointer refers to.
-    assert_eq!(unsafe { libc::getrlimit(resource, &mut limit) }, 0);
-    (limit.rlim_cur, limit.rlim_max)
+fn get_rlimit(resource: Resource) -> (u64, u64) {
+    let limit = getrlimit(resource);
+    (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX))
 }
 
-fn set_rlimit(resource: libc::__rlimit_resource_t, soft: u64, hard: u64) {
-    let limit = libc::rlimit { rlim_cur: soft, rlim_max: hard };
-    // SAFETY: the kernel reads the struct. Raising the soft limit to the hard one is always allowed.
-    unsafe { libc::setrlimit(resource, &limit) };
+/// Sets the soft limit. That needs no privileges, as long as `soft` does not exceed the hard limit.
+fn set_soft_limit(resource: Resource, soft: u64) {
+    let _ = setrlimit(resource, Rlimit { current: Some(soft), ..getrlimit(resource) });
 }
 
 #[cfg(test)]

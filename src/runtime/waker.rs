@@ -2,12 +2,13 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use quorate_pipeline::channel::ChannelWaker;
+use rustix::event::{EventfdFlags, eventfd};
 
 const AWAKE: u8 = 0;
 const ASLEEP: u8 = 1;
@@ -25,14 +26,7 @@ pub struct LoopWaker {
 
 impl LoopWaker {
     pub fn new() -> io::Result<Arc<LoopWaker>> {
-        // SAFETY: eventfd takes no pointers; a returned descriptor has no other owner.
-        let eventfd = unsafe {
-            let fd = libc::eventfd(0, libc::EFD_CLOEXEC);
-            if fd < 0 {
-                return Err(io::Error::last_os_error());
-            }
-            File::from_raw_fd(fd)
-        };
+        let eventfd = File::from(eventfd(0, EventfdFlags::CLOEXEC)?);
         Ok(Arc::new(LoopWaker {
             state: AtomicU8::new(AWAKE),
             stop_requested: AtomicBool::new(false),

@@ -1,5 +1,5 @@
-//! Reports readiness in the log and to systemd (for units of `Type=notify`). Also exits the process after the node's removal from
-//! the cluster, as etcd does.
+//! Reports readiness in the log and to systemd (for units of `Type=notify`). Also stops the node after its removal from the
+//! cluster, if `exit-on-removal` is set.
 
 use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
