@@ -1,4 +1,4 @@
-//! Demonstrates the native client against a running server: `cargo run --example native -- 127.0.0.1:7411`.
+//! Demonstrates the native client against a running server: `cargo run -p quorate --example native -- 127.0.0.1:7411`.
 
 use std::time::Duration;
 

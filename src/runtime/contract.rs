@@ -21,10 +21,6 @@ mod disk;
 mod eviction;
 mod peers;
 
-#[path = "../../tests/support/ports.rs"]
-#[allow(dead_code, reason = "the tests of whole servers use its other half")]
-mod ports;
-
 const RUNTIMES: [Runtime; 2 + cfg!(feature = "glommio") as usize] = [
     Runtime::IoUring,
     Runtime::Epoll,
@@ -480,7 +476,7 @@ fn a_full_table_rejects_connections_and_recovers() {
 fn dials_distinguish_refused_from_lost() {
     for runtime in RUNTIMES {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let closed_port = ports::free_port();
+        let closed_port = testkit::free_port();
         // A listener with a full backlog ignores new connections, like an unreachable host.
         let full = full_listener();
         let dials = vec![listener.local_addr().unwrap(), closed_port, full.0];

@@ -1,6 +1,5 @@
 //! The `Cluster` trait: a client's interface to a test cluster. `simulated` and `processes` implement it.
 
-mod certificates;
 pub mod processes;
 pub mod simulated;
 

@@ -1,13 +1,12 @@
 //! The siege (`quorate-search siege`) is a soak test of real processes. It runs the permission search, the corpus of the cost
 //! search and restarts at the same time. Meanwhile, well-behaved clients must get correct responses in time.
 
-mod clients;
-
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use clients::{Clients, Protocol, Target};
+use testkit::connection::{Protocol, Target};
+use testkit::counters::Clients;
 
 use crate::cluster::Port;
 use crate::cluster::processes::ProcessCluster;
@@ -50,11 +49,12 @@ pub fn run(args: Args) -> Result<()> {
 
 fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
     let ports = [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
+    let account = Role::Workload.account();
     let targets = ports.map(|(protocol, port)| Target {
         protocol,
         addresses: MEMBERS.map(|node| cluster.address(node, port)).into(),
         tls: Some(cluster.anonymous_tls.clone()),
-        account: Role::Workload.account(),
+        login: Some((account.name.clone(), account.secret.clone())),
     });
     let corpus = corpus::streams(&Role::Tenant.account().secret);
     if corpus.is_empty() {
@@ -83,13 +83,13 @@ fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage)
             scanner.scan(&mut input).with_context(|| format!("a replay at the {name} port has received a secret"))?;
             search.owner.cluster.close(conn);
         }
-        clients.check().map_err(anyhow::Error::msg)?;
+        clients.check()?;
         rounds += 1;
         replayed_bytes += bytes.len();
     }
-    let reports = clients.stop().map_err(anyhow::Error::msg)?;
+    let reports = clients.stop()?;
     reports.iter().for_each(|report| println!("well-behaved {report}"));
     println!("cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member", corpus.len());
     println!("all members have the digest {:032x}", search.finish()?);
-    reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms))).map_err(anyhow::Error::msg)
+    reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms)))
 }

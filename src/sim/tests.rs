@@ -1,6 +1,7 @@
 //! Tests of single failure scenarios, in worlds without other faults.
 
 mod snapshots;
+mod worlds;
 
 use quorate_base::ports::File;
 use quorate_base::{Index, MemberChange, Membership, Nanos, NodeId, Rng, Verdict};

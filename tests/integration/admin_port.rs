@@ -1,65 +1,22 @@
 //! Tests the admin port of a real node: which identity may make which calls, which errors denied callers get, and what the audit
 //! log records. Also tests that slow clients do not block others.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 use quorate_base::Permission;
 use quorate_doors::zk::pages::COMMANDS;
 use quorate_runtime::admin::ENDPOINTS;
-use quorate_tls::{self as tls, Socket};
-use support::cluster::{QUORATE, get};
-use support::pki::{Authority, Credentials};
-use support::poll_until;
-use support::ports::free_port;
+use testkit::certificates::{Authority, Credentials};
+use testkit::{Server, TIMEOUT, assert_contains, http, path_str, quorate, run, temp_dir, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-struct Server {
-    child: Child,
-    admin: SocketAddr,
-    log: PathBuf,
-}
-
-impl Server {
-    fn start(dir: &Path, extra_args: &[&str]) -> Server {
-        let (native, admin, log) = (free_port().to_string(), free_port(), dir.join("log"));
-        let (data, addr) = (dir.join("data"), admin.to_string());
-        let mut args = vec!["--data", data.to_str().unwrap(), "--native", &native, "--admin", &addr, "--cores", "1"];
-        args.extend(["--log", "error"]); // Audit lines are logged at any level.
-        args.extend(extra_args);
-        if !data.exists() {
-            assert!(Command::new(QUORATE).arg("format").args(&args).output().unwrap().status.success());
-        }
-        let out = std::fs::File::create(&log).unwrap();
-        let mut command = Command::new(QUORATE);
-        let child = command.arg("serve").args(&args).stdout(Stdio::null()).stderr(out).spawn().unwrap();
-        Server { child, admin, log }
-    }
-
-    fn read_log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("{}", self.read_log());
-        }
-    }
-}
-
-fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
+fn new_server(dir: &Path) -> Server {
+    let mut server = Server::new(&dir.join("data"));
+    server.set("log", "error"); // Audit lines are logged at any level.
+    server
 }
 
 /// A caller with or without a certificate, and its permissions.
@@ -69,28 +26,14 @@ struct Caller {
     permissions: Vec<Permission>,
 }
 
-/// Sends a request over TLS and returns the status code and body.
-fn request(addr: SocketAddr, ca: &Path, credentials: Option<&Credentials>, call: &str) -> (u16, Vec<u8>) {
-    let stream = TcpStream::connect(addr).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let identity = credentials.map(|credentials| (&*credentials.cert, &*credentials.key));
-    let mut socket = Socket::new(stream, "127.0.0.1", Some(&tls::client_config(ca, identity).unwrap())).unwrap();
-    write!(socket, "{call} HTTP/1.1\r\nConnection: close\r\n\r\n").unwrap();
-    let mut response = Vec::new();
-    socket.read_to_end(&mut response).unwrap();
-    let end = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head") + 4;
-    let code = std::str::from_utf8(&response[9..12]).unwrap().parse().unwrap();
-    (code, response.split_off(end))
-}
-
 /// Goal: test every call with every identity. The calls come from the node's own list, so that none is forgotten.
 #[test]
 fn each_call_requires_its_permission() {
     let tmp = temp_dir();
     let dir = tmp.path();
     let authority = Authority::new(dir, "ours");
-    let issue = |name: &str| authority.issue(name, &format!("/O=acme/CN={name}"), "DNS:somebody.example", 10);
-    let server = authority.issue("server", "/CN=server", "IP:127.0.0.1,DNS:node-1.quorate", 10);
+    let issue = |name: &str| authority.issue(name, &format!("/O=acme/CN={name}"), &["somebody.example"], 10);
+    let server = authority.issue_node("server", 1);
     let callers = [
         Caller { subject: "anybody", credentials: None, permissions: vec![] },
         Caller { subject: "CN=eve,O=acme", credentials: Some(issue("eve")), permissions: vec![] },
@@ -111,42 +54,24 @@ fn each_call_requires_its_permission() {
             permissions: vec![Permission::View, Permission::ReadAll],
         },
     ];
-    let text = |path: &Path| path.to_str().unwrap().to_owned();
-    let zk = free_port().to_string();
-    let (cert, key, ca) = (text(&server.cert), text(&server.key), text(&authority.ca));
-    let node = Server::start(
-        dir,
-        &[
-            "--zk",
-            &zk,
-            "--tls-cert",
-            &cert,
-            "--tls-key",
-            &key,
-            "--tls-ca",
-            &ca,
-            "--admin-viewers",
-            "CN=watcher,O=acme",
-            "--admin-operators",
-            "CN=ann,O=acme",
-            "--admin-readers",
-            "CN=backup,O=acme",
-        ],
-    );
-    let addr = node.admin;
-    poll_until(TIMEOUT, || TcpStream::connect(addr).ok()).expect("the node listens");
-    let ready = || (request(addr, &authority.ca, None, "GET /readyz").0 == 200).then_some(());
-    poll_until(TIMEOUT, ready).expect("the node is ready");
+    let mut node = new_server(dir);
+    node.set("admin-viewers", "CN=watcher,O=acme")
+        .set("admin-operators", "CN=ann,O=acme")
+        .set("admin-readers", "CN=backup,O=acme");
+    node.listen("zk").set_tls(&server, &authority.ca).spawn();
+    let addr = node.address("admin");
+    let request = |caller: &Caller, call: &str| {
+        http::request(addr, Some(&authority.client_config(caller.credentials.as_ref())), call, "", b"")
+    };
+    wait_for("a ready node", || request(&callers[0], "GET /readyz")?.ok());
     // Create a snapshot, so that an unauthorized download would have something to return.
-    poll_until(TIMEOUT, || {
-        request(addr, &authority.ca, callers[5].credentials.as_ref(), "POST /snapshot");
-        (request(addr, &authority.ca, callers[5].credentials.as_ref(), "GET /snapshot").0 == 200).then_some(())
-    })
-    .expect("a snapshot");
+    wait_for("a snapshot", || {
+        request(&callers[5], "POST /snapshot");
+        request(&callers[5], "GET /snapshot")?.ok()
+    });
 
-    let (_, metrics) = request(addr, &authority.ca, callers[3].credentials.as_ref(), "GET /metrics");
-    let metrics = String::from_utf8_lossy(&metrics).into_owned();
-    assert!(metrics.contains("quorate_certificate_expiry_seconds{kind=\"certificate\",file="), "{metrics}");
+    let metrics = request(&callers[3], "GET /metrics").unwrap().text();
+    assert_contains(&metrics, &["quorate_certificate_expiry_seconds{kind=\"certificate\",file="]);
 
     let calls = ENDPOINTS.iter().map(|call| (call.name.replace("ID", "9"), call.permission));
     let pages = COMMANDS.iter().map(|(name, _, permission)| (format!("GET /commands/{name}"), Some(*permission)));
@@ -154,10 +79,10 @@ fn each_call_requires_its_permission() {
     for (call, permission) in calls.chain([list]).chain(pages) {
         for caller in &callers {
             let is_allowed = permission.is_none_or(|permission| caller.permissions.contains(&permission));
-            let (code, body) = request(addr, &authority.ca, caller.credentials.as_ref(), &call);
-            let body = String::from_utf8_lossy(&body);
+            let response = request(caller, &call).expect(&call);
+            let (code, body) = (response.status, response.text());
             let case = format!("{call} by {}: {code} {body}", caller.subject);
-            let log = node.read_log();
+            let log = node.log();
             let line = |result: &str| {
                 let line = format!("audit user=\"{}\" from=127.0.0.1:", caller.subject);
                 let rest = format!(" protocol=admin action=\"{call}\" result={result}");
@@ -182,24 +107,22 @@ fn each_call_requires_its_permission() {
     }
 
     // A certificate from another CA is rejected, and the rejection is logged.
-    let foreign_cert = Authority::new(dir, "theirs").issue("stranger", "/CN=stranger", "DNS:x.example", 10);
-    let config = tls::client_config(&authority.ca, Some((&foreign_cert.cert, &foreign_cert.key))).unwrap();
-    let mut socket = Socket::new(TcpStream::connect(addr).unwrap(), "127.0.0.1", Some(&config)).unwrap();
-    let _ = socket.write_all(b"GET /status HTTP/1.1\r\n\r\n").and_then(|()| socket.read(&mut [0; 64]));
-    let is_logged = || node.read_log().contains("action=\"TLS handshake\" result=denied").then_some(());
-    poll_until(TIMEOUT, is_logged).expect("a line for it");
+    let foreign_cert = Authority::new(dir, "theirs").issue("stranger", "/CN=stranger", &["x.example"], 10);
+    let response = http::request(addr, Some(&authority.client_config(Some(&foreign_cert))), "GET /status", "", b"");
+    assert!(response.is_none());
+    node.await_log("action=\"TLS handshake\" result=denied");
 
     // The tools' errors state the caller's identity and the configuration key that grants the missing permission.
     let tool = |caller: &Caller, args: &[&str]| {
-        let mut command = Command::new(QUORATE);
-        command.args(args).args(["--admin", &addr.to_string(), "--tls-ca", &ca]).stdin(Stdio::null());
+        let mut command = quorate(args);
+        command.args(["--admin", &addr.to_string(), "--tls-ca", path_str(&authority.ca)]);
         if let Some(credentials) = &caller.credentials {
             command.arg("--tls-cert").arg(&credentials.cert).arg("--tls-key").arg(&credentials.key);
         }
-        let Output { status, stderr, .. } = command.output().unwrap();
+        let Output { status, stderr, .. } = run(&mut command);
         (status.code(), String::from_utf8_lossy(&stderr).into_owned())
     };
-    let snapshot = text(&dir.join("saved"));
+    let snapshot = dir.join("saved").display().to_string();
     for (caller, args, fragments) in [
         (1, vec!["status"], ["CN=eve,O=acme", "admin-viewers"]),
         (0, vec!["status"], ["--tls-cert", "admin-viewers"]),
@@ -221,20 +144,15 @@ fn each_call_requires_its_permission() {
 #[test]
 fn slow_connections_do_not_delay_probes() {
     let tmp = temp_dir();
-    let node = Server::start(tmp.path(), &["--zk", "off"]);
-    poll_until(TIMEOUT, || TcpStream::connect(node.admin).ok()).expect("the node listens");
-    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
+    let mut node = new_server(tmp.path());
+    node.start();
+    let admin = node.address("admin");
     let probe = |path: &str| {
         let sent_at = Instant::now();
-        let mut stream = TcpStream::connect(node.admin).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut response = String::new();
-        write!(stream, "GET {path} HTTP/1.1\r\nConnection: close\r\n\r\n").unwrap();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(response.contains("200 OK"), "{path}: {response}");
+        assert_eq!(http::request(admin, None, &format!("GET {path}"), "", b"").expect(path).status, 200, "{path}");
         sent_at.elapsed()
     };
-    let mut slow: Vec<TcpStream> = (0..400).map(|_| TcpStream::connect(node.admin).unwrap()).collect();
+    let mut slow: Vec<TcpStream> = (0..400).map(|_| TcpStream::connect(admin).unwrap()).collect();
     let mut latencies = Vec::new();
     for byte in b"GET /status HTTP/1.1\r\nX: ".iter().chain([b'x'; 100].iter()) {
         for stream in &mut slow {
@@ -250,7 +168,7 @@ fn slow_connections_do_not_delay_probes() {
     for mut stream in slow {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let is_open = matches!(stream.read(&mut [0; 64]), Err(e) if e.kind() == std::io::ErrorKind::WouldBlock);
-        assert!(!is_open, "it is still waited for");
+        assert!(!is_open, "a slow connection is still open");
     }
 }
 
@@ -258,13 +176,11 @@ fn slow_connections_do_not_delay_probes() {
 #[test]
 fn admin_token_is_required_if_no_permissions_are_configured() {
     let tmp = temp_dir();
-    let node = Server::start(tmp.path(), &["--zk", "off"]);
-    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
-    let response = |call: &str, headers: &str| {
-        let (method, path) = call.split_once(' ').unwrap();
-        String::from_utf8_lossy(&support::cluster::request_with_headers(node.admin, method, path, headers)).into_owned()
-    };
-    let is_denied = |call: &str, headers: &str| response(call, headers).starts_with("HTTP/1.1 403");
+    let mut node = new_server(tmp.path());
+    node.start();
+    let admin = node.address("admin");
+    let response = |call: &str, headers: &str| http::request(admin, None, call, headers, b"").expect(call);
+    let is_denied = |call: &str, headers: &str| response(call, headers).status == 403;
     for call in &ENDPOINTS {
         for headers in ["", "Authorization: Bearer \r\n", "Authorization: Bearer wrong\r\n"] {
             let needs_token = call.permission.is_some_and(|permission| permission != Permission::View);
@@ -272,11 +188,11 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
         }
         assert_eq!(is_denied(call.name, "X-Quorate-Check: 1\r\n"), call.permission.is_some(), "{}", call.name);
     }
-    let challenge: serde_json::Value = serde_json::from_str(response("GET /log", "").lines().last().unwrap()).unwrap();
+    let challenge = response("GET /log", "").json();
     let token = std::fs::read_to_string(challenge["token_file"].as_str().unwrap()).unwrap();
     assert!(ENDPOINTS.iter().all(|call| !is_denied(call.name, &format!("Authorization: Bearer {token}\r\n"))));
     assert!(!is_denied(&format!("GET /data/keys?token={token}"), ""));
-    let log = get(node.admin, "/log");
+    let log = node.admin("GET /log").unwrap().text();
     assert!(log.contains("GET /data/keys") && !log.contains(&token), "{log}");
 }
 
@@ -293,8 +209,7 @@ fn a_command_does_not_send_the_admin_token() {
             write!(stream, "HTTP/1.1 403 Forbidden\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
         }
     });
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(["status", "--admin", &addr]).env("QUORATE_ADMIN_TOKEN", "lasting").output().unwrap();
+    run(quorate(&["status", "--admin", &addr]).env("QUORATE_ADMIN_TOKEN", "lasting"));
     let requests: String = receiver.try_iter().collect();
     assert!(requests.contains("Bearer proof.1.") && !requests.contains("lasting"), "{requests}");
 }
@@ -302,9 +217,10 @@ fn a_command_does_not_send_the_admin_token() {
 /// Regression: a process on loopback, where no limit per address applies, could take all connections and keep other clients out.
 #[test]
 fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
-    let (tmp, etcd) = (temp_dir(), free_port());
-    let node = Server::start(tmp.path(), &["--zk", "off", "--etcd", &etcd.to_string(), "--max-connections", "32"]);
-    poll_until(TIMEOUT, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("the node is ready");
+    let tmp = temp_dir();
+    let mut node = new_server(tmp.path());
+    node.listen("etcd").set("max-connections", 32).start();
+    let etcd = node.address("etcd");
     let is_served = |mut stream: &TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(b"GET /version HTTP/1.1\r\n\r\n").is_ok()

@@ -5,49 +5,44 @@
 //! latency, so it needs an optimised server and an idle machine. Both print one line of JSON.
 //!
 //! ```sh
-//! QUORATE_PROGRAM=target/dist/quorate cargo test --test attacks -- --ignored --nocapture
+//! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- --ignored --nocapture attacks::
 //! ```
 //!
 //! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` the size of the etcd values, and `QUORATE_CASE` selects attacks by name.
 
-mod attacks;
-mod clients;
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-#[path = "../support/mod.rs"]
-mod support;
+mod payloads;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use clients::{EtcdClient, LOGIN, PUT, RANGE, SECRET, USER_ADD, consul_call, encode_pair, multi, record};
+use payloads::{SECRET, USER_ADD, multi};
 use quorate_realms::tree::acl::OPEN;
 use quorate_realms::tree::ops::op;
-use quorate_wire::protobuf;
 use serde_json::{Value, json};
-use support::cluster::{Cluster, QUORATE, get};
-use support::zk_client::ZkClient;
-use support::{env_or, poll_until};
+use testkit::etcd::{EtcdClient, PUT, RANGE, Status, encode_pair};
+use testkit::zk::{ZkClient, record};
+use testkit::{Cluster, Node, env_or, http, quorate, wait_for};
 
 const PEAK_MAX_KIB: u64 = 320 << 10;
 const VALUE_BYTES: usize = 500_000;
 
 #[test]
 fn all_attacks_at_once_stay_within_the_memory() {
-    run(QUORATE, 4_000, 10);
+    run(quorate(&[]), 4_000, 10);
 }
 
 #[test]
-#[ignore = "needs an optimised server and a quiet machine"]
+#[ignore = "manual: needs an optimised server and a quiet machine"]
 fn all_attacks_at_once_do_not_delay_a_well_behaved_client() {
-    let report = run(&std::env::var("QUORATE_PROGRAM").unwrap_or(QUORATE.into()), 200_000, 60);
+    let report = run(std::env::var("QUORATE_PROGRAM").map_or_else(|_| quorate(&[]), Command::new), 200_000, 60);
     assert_eq!(report["client"]["errors"], json!([]));
     assert!(report["client"]["p99_us"].as_u64().unwrap() < 100_000, "the p99 exceeds 100 ms");
 }
 
-fn start(name: &str, program: &Path) -> Cluster {
-    let cluster = Cluster::start_with_binary(name, program);
+fn start(program: Command) -> Cluster {
+    let cluster = Cluster::start_with(program, &[]);
     let secret = cluster.dir.join("consul-token");
     std::fs::write(&secret, SECRET).unwrap();
     cluster.kill(&[1, 2, 3]);
@@ -62,16 +57,16 @@ fn start(name: &str, program: &Path) -> Cluster {
     cluster
 }
 
-fn run(program: &str, keys: usize, seconds: u64) -> Value {
-    let mut cluster = start(&format!("attacks-{keys}"), Path::new(program));
+fn run(program: Command, keys: usize, seconds: u64) -> Value {
+    let mut cluster = start(program);
     let (seconds, values_mib) = (env_or("QUORATE_SECONDS", seconds), env_or("QUORATE_VALUES_MIB", 20));
     let leader = cluster.node(cluster.leader());
-    let doors = BTreeMap::from(["etcd", "consul", "zk"].map(|door| (door, cluster.address(leader.id, door))));
+    let doors = BTreeMap::from(["etcd", "consul", "zk"].map(|door| (door, leader.address(door))));
     fill_consul(doors["consul"], keys);
     fill_zookeeper(doors["zk"], keys / 2);
     let mut client = fill_etcd(doors["etcd"], values_mib as usize);
     let (mut attacks, name_filter) =
-        (attacks::all(&client.grpc.token), std::env::var("QUORATE_CASE").unwrap_or_default());
+        (payloads::all(&client.grpc.token), std::env::var("QUORATE_CASE").unwrap_or_default());
     attacks.retain(|attack| attack.name.contains(&name_filter));
 
     cluster.set_step("attacking");
@@ -85,7 +80,7 @@ fn run(program: &str, keys: usize, seconds: u64) -> Value {
             })
         });
         let threads: Vec<_> = threads.collect();
-        let metrics = scope.spawn(|| highest_metrics(leader.admin, deadline));
+        let metrics = scope.spawn(|| highest_metrics(&leader, deadline));
         json!({
             "seconds": seconds, "keys": keys, "values_mib": values_mib, "attacked": leader.id,
             "client": measure_latency(&mut client, deadline),
@@ -96,8 +91,7 @@ fn run(program: &str, keys: usize, seconds: u64) -> Value {
         })
     });
     println!("{report}");
-    poll_until(Duration::from_secs(60), || client.call(PUT, &encode_pair(b"good", b"")).ok())
-        .expect("the node still serves");
+    wait_for("a write after the attacks", || client.put(b"good", b"").ok());
     assert!(peaks().iter().all(|kib| *kib < PEAK_MAX_KIB), "the nodes took {:?} KiB", peaks());
     report
 }
@@ -108,7 +102,9 @@ fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
     while Instant::now() < deadline {
         std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
         let (path, value) = if latencies.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
-        errors.extend(client.call(path, &encode_pair(b"good", value)).err());
+        if let Err(error) = client.call(path, &encode_pair(b"good", value)) {
+            errors.push(error.downcast::<Status>().expect("the well-behaved client stays connected").0);
+        }
         latencies.push(due_at.elapsed().as_micros() as u64);
         due_at += Duration::from_millis(47); // No attack has this period, so the samples do not fall in step with one.
     }
@@ -118,10 +114,10 @@ fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
     json!({"p50_us": percentile(50), "p99_us": percentile(99), "max_us": percentile(100), "errors": errors, "latencies_us": latencies})
 }
 
-fn highest_metrics(admin: SocketAddr, deadline: Instant) -> BTreeMap<String, u64> {
+fn highest_metrics(node: &Node, deadline: Instant) -> BTreeMap<String, u64> {
     let mut highest = BTreeMap::new();
     while Instant::now() < deadline {
-        for (name, value) in get(admin, "/metrics").lines().filter_map(|line| line.split_once(' ')) {
+        for (name, value) in node.metrics().lines().filter_map(|line| line.split_once(' ')) {
             if ["client_memory", "disconnects_memory", "longest_iteration"].iter().any(|part| name.contains(part)) {
                 let max: &mut u64 = highest.entry(name.to_owned()).or_default();
                 *max = value.parse::<u64>().unwrap().max(*max);
@@ -133,11 +129,12 @@ fn highest_metrics(admin: SocketAddr, deadline: Instant) -> BTreeMap<String, u64
 }
 
 fn fill_consul(addr: SocketAddr, keys: usize) {
+    let header = format!("X-Consul-Token: {SECRET}\r\n");
     let send = |request: &str, body: String| {
-        poll_until(Duration::from_secs(30), || consul_call(addr, request, &body).then_some(())).expect(request);
+        wait_for(request, || http::request(addr, None, request, &header, body.as_bytes())?.ok());
     };
     send("PUT /v1/kv/key", String::new());
-    assert!(get(addr, "/v1/kv/key").starts_with("HTTP/1.1 403"), "ACLs are on");
+    assert_eq!(http::request(addr, None, "GET /v1/kv/key", "", b"").unwrap().status, 403, "ACLs are on");
     (0..8).for_each(|n| send(&format!("PUT /v1/kv/big/{n}"), "x".repeat(VALUE_BYTES)));
     for first in (0..keys).step_by(125) {
         let set = |n| json!({"KV": {"Verb": "set", "Key": format!("many/{n}")}});
@@ -164,13 +161,13 @@ fn fill_zookeeper(addr: SocketAddr, znodes: usize) {
 
 /// Writes `mib` MiB of values, enables authentication, and returns a client that has logged in.
 fn fill_etcd(addr: SocketAddr, mib: usize) -> EtcdClient {
-    let (mut client, root) = (EtcdClient::connect(addr), encode_pair(b"root", b"root"));
+    let (mut client, root) = (EtcdClient::connect(addr, None).unwrap(), encode_pair(b"root", b"root"));
     for n in 0..(mib << 20) / VALUE_BYTES {
-        client.call(PUT, &encode_pair(format!("big/{n}").as_bytes(), &vec![b'x'; VALUE_BYTES])).unwrap();
+        client.put(format!("big/{n}").as_bytes(), &vec![b'x'; VALUE_BYTES]).unwrap();
     }
     client.call(USER_ADD, &root).unwrap();
     client.call("/etcdserverpb.Auth/UserGrantRole", &root).unwrap();
     client.call("/etcdserverpb.Auth/AuthEnable", b"").unwrap();
-    client.grpc.token = protobuf::bytes_field(&client.call(LOGIN, &root).unwrap(), 2).to_vec();
+    client.log_in("root", "root").unwrap();
     client
 }

@@ -1,23 +1,12 @@
 //! Tests with a state large enough that a node serves clients before it has loaded all leaves. They cover kills, damaged pages,
 //! backups, a small memory budget, and a lagging member.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::fs::{self, File};
-use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use quorate_client::{Client, Config};
-use support::cluster::{Cluster, QUORATE, get, request_bytes, signal};
-use support::digests::admin_json;
-use support::poll_until;
-use support::ports::free_port;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use quorate_client::Client;
+use testkit::{Cluster, Node, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_until};
 
 /// Enough keys to slightly exceed `CheckpointLimits::large_state_bytes`.
 const KEYS: u32 = 560;
@@ -38,17 +27,18 @@ fn check(client: &mut Client, rewritten: u32) {
     }
 }
 
-fn counter(admin: SocketAddr, name: &str) -> u64 {
-    admin_json(admin, "GET", "/status")["checkpoint"][name]
-        .as_u64()
-        .unwrap_or_else(|| panic!("no {name} in the status"))
+fn counter(node: &Node, name: &str) -> u64 {
+    node.status()["checkpoint"][name].as_u64().unwrap_or_else(|| panic!("no {name} in the status"))
 }
 
-/// Makes a checkpoint, and waits until the node at `admin` has it.
-fn make_checkpoint(leader: SocketAddr, admin: SocketAddr) {
-    let index = admin_json(leader, "POST", "/snapshot")["index"].as_u64();
-    poll_until(TIMEOUT, || (admin_json(admin, "GET", "/status")["snapshot"].as_u64() >= index).then_some(()))
-        .expect("a checkpoint");
+/// Makes a checkpoint, and waits until `node` has it.
+fn make_checkpoint(leader: &Node, node: &Node) {
+    let index = leader.admin("POST /snapshot").and_then(|response| response.json()["index"].as_u64());
+    wait_until("the checkpoint is complete", || node.status()["snapshot"].as_u64() >= index);
+}
+
+fn backup_bytes(node: &Node) -> usize {
+    node.admin("GET /snapshot").expect("a backup").body.len()
 }
 
 /// Damages a leaf from the first checkpoint, which all later ones share.
@@ -69,145 +59,103 @@ fn corrupt_value(data: &Path, key: u32) {
     }
 }
 
-fn run_tool(args: &[&str]) -> (bool, String) {
-    let output = Command::new(QUORATE).args(args).output().unwrap();
-    (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
-}
-
-struct Server {
-    child: Child,
-    native: String,
-    admin: SocketAddr,
-}
-
-impl Server {
-    fn spawn(data: &Path, flags: &[&str]) -> Server {
-        let [native, admin] = [(); 2].map(|()| free_port().to_string());
-        let mut command = Command::new(QUORATE);
-        command.args(["serve", "--native", &native, "--zk", "off", "--admin", &admin, "--data"]).arg(data).args(flags);
-        let log = File::create(data.with_extension("log")).unwrap();
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Server { child, native, admin: admin.parse().unwrap() }
-    }
-
-    fn start(data: &Path, flags: &[&str]) -> (Server, Client) {
-        let server = Server::spawn(data, flags);
-        poll_until(TIMEOUT, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()))
-            .expect("the node is ready");
-        let client = Client::connect(Config::new([server.native.clone()])).unwrap();
-        (server, client)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
-    }
+fn start(server: &mut Server) -> Client {
+    server.set("cores", 2).start();
+    server.client()
 }
 
 #[test]
+#[ignore = "slow: writes a state of 280 MiB"]
 fn single_node_checkpoints_incrementally_and_reports_damage() {
-    let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+    let dir = temp_dir();
     let (data, snapshot) = (dir.path().join("node"), dir.path().join("saved"));
-    assert!(run_tool(&["format", "--data", data.to_str().unwrap()]).0);
-    let (server, mut client) = Server::start(&data, &[]);
+    let mut server = Server::new(&data);
+    let mut client = start(&mut server);
     write(&mut client, 0..KEYS, 0);
-    make_checkpoint(server.admin, server.admin);
-    let before = counter(server.admin, "written_bytes");
+    make_checkpoint(&server, &server);
+    let before = counter(&server, "written_bytes");
     write(&mut client, 0..10, 1);
-    make_checkpoint(server.admin, server.admin);
-    let written = counter(server.admin, "written_bytes") - before;
+    make_checkpoint(&server, &server);
+    let written = counter(&server, "written_bytes") - before;
     assert!((10 << 20..12 << 20).contains(&written), "ten values and their history took {written} bytes");
-    assert!(get(server.admin, "/metrics").contains("quorate_checkpoint_completed_total"));
+    assert!(server.metrics().contains("quorate_checkpoint_completed_total"));
 
     // Write after the checkpoint and kill the node. Replaying these writes then needs leaves that the node has not loaded yet.
     write(&mut client, 10..20, 1);
-    drop(server);
-    let (mut server, mut client) = Server::start(&data, &[]);
+    server.kill();
+    let mut client = start(&mut server);
     check(&mut client, 20);
-    assert_eq!((counter(server.admin, "disk_only_leaves"), counter(server.admin, "blocking_reads")), (0, 0));
+    assert_eq!((counter(&server, "disk_only_leaves"), counter(&server, "blocking_reads")), (0, 0));
 
     // A clean shutdown leaves nothing to replay, and a snapshot can be built from the data directory alone.
-    signal(server.child.id() as i32, libc::SIGTERM);
-    assert!(server.child.wait().unwrap().success());
-    let (data_text, saved_text) = (data.to_str().unwrap(), snapshot.to_str().unwrap());
-    let (succeeded, output) = run_tool(&["snapshot", "replay", "--log", data_text, "--to", saved_text]);
-    assert!(succeeded && output.contains(", 0 batches after"), "{output}");
-    assert!(
-        run_tool(&["snapshot", "verify", saved_text]).0
-            && fs::metadata(&snapshot).unwrap().len() > u64::from(KEYS) << 19
-    );
+    server.stop();
+    let output = run_ok(&mut quorate(&["snapshot", "replay", "--log", path_str(&data), "--to", path_str(&snapshot)]));
+    assert_contains(&output, &[", 0 batches after"]);
+    run_ok(&mut quorate(&["snapshot", "verify", path_str(&snapshot)]));
+    assert!(fs::metadata(&snapshot).unwrap().len() > u64::from(KEYS) << 19);
 
     restore_into_small_memory(&snapshot, &dir.path().join("small"));
 
     corrupt_leaf(&data);
-    let (is_intact, output) = run_tool(&["log", "inspect", data_text]);
-    assert!(!is_intact && output.contains("fails its checksum"), "{output}");
-    let (mut server, mut client) = Server::start(&data, &[]);
-    poll_until(TIMEOUT, || (counter(server.admin, "damaged_leaves") == 1).then_some(())).expect("the damage is found");
-    assert!(
-        admin_json(server.admin, "GET", "/status")["damaged"][0]
-            .as_str()
-            .unwrap()
-            .starts_with("pages-00000 at offset 104")
-    );
+    let output = run(&mut quorate(&["log", "inspect", path_str(&data)]));
+    assert!(!output.status.success());
+    assert_contains(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat()), &["fails its checksum"]);
+    let mut client = start(&mut server);
+    wait_until("the damage is found", || counter(&server, "damaged_leaves") == 1);
+    assert!(server.status()["damaged"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
     // The node serves the other keys, and exits when a client needs the damaged key.
     let served = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
     assert!((150..250).contains(&served), "{served}");
-    assert!(!poll_until(TIMEOUT, || server.child.try_wait().unwrap()).expect("the node stops").success());
-    let log = fs::read_to_string(data.with_extension("log")).unwrap();
-    assert!(log.contains("starting again") && log.contains("restore a backup"), "{log}");
+    assert!(!server.await_exit().success());
+    assert_contains(&server.log(), &["starting again", "restore a backup"]);
 }
 
 /// Restores the snapshot and serves it with a memory budget of half the state's size.
 fn restore_into_small_memory(snapshot: &Path, data: &Path) {
-    let flags = ["--memory", "140M"];
-    let (succeeded, output) = run_tool(
-        &[&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", data.to_str().unwrap()], &flags[..]].concat(),
-    );
-    assert!(succeeded, "{output}");
+    let mut server = Server::new(data);
+    run_ok(&mut server.set("memory", "140M").command(&["snapshot", "restore", path_str(snapshot)]));
     for rewritten in [20, KEYS] {
-        let (server, mut client) = Server::start(data, &flags);
+        let mut client = start(&mut server);
         check(&mut client, rewritten);
         write(&mut client, 20..KEYS, 1);
-        assert!(request_bytes(server.admin, "GET", "/snapshot").len() > (KEYS as usize) << 19);
-        assert!(counter(server.admin, "disk_only_leaves") > u64::from(KEYS) / 2);
-        let status = fs::read_to_string(format!("/proc/{}/status", server.child.id())).unwrap();
-        let peak =
-            status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse::<u64>().ok());
-        assert!(peak.unwrap() >> 10 <= 147, "{peak:?} KiB were resident");
+        assert!(backup_bytes(&server) > (KEYS as usize) << 19);
+        assert!(counter(&server, "disk_only_leaves") > u64::from(KEYS) / 2);
+        let peak = server.memory_kib("VmHWM");
+        assert!(peak >> 10 <= 147, "{peak} KiB were resident");
+        server.kill();
     }
 }
 
 #[test]
+#[ignore = "slow: writes a state of 280 MiB"]
 fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
-    let cluster = Cluster::start_with("checkpoints", &["--disk", "4500M", "--memory", "200M"]);
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "4500M", "--memory", "200M"]);
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    let admin = |id| cluster.node(id).admin;
-    let connect = |id| Client::connect(Config::new([cluster.node(id).native])).unwrap();
+    let connect = |id| cluster.node(id).client();
     write(&mut connect(leader), 0..KEYS, 0);
-    make_checkpoint(admin(leader), admin(follower));
+    make_checkpoint(&cluster.node(leader), &cluster.node(follower));
     cluster.kill(&[follower]);
-    corrupt_value(&cluster.data_dir(follower), 200);
+    corrupt_value(&cluster.node(follower).data, 200);
     cluster.restart(follower);
     cluster.await_ready(&[follower]);
     // The backup hits the damaged leaf first, and waits for the repair.
-    assert!(request_bytes(admin(follower), "GET", "/snapshot").len() > (KEYS as usize) << 19);
-    assert_eq!(counter(admin(follower), "repaired_leaves"), 1, "{}", cluster.log_of(follower));
+    assert!(backup_bytes(&cluster.node(follower)) > (KEYS as usize) << 19);
+    assert_eq!(counter(&cluster.node(follower), "repaired_leaves"), 1, "{}", cluster.node(follower).log());
     check(&mut connect(follower), 0);
 
     write(&mut connect(leader), 0..1, 1);
-    make_checkpoint(admin(leader), admin(follower));
-    let last = admin_json(admin(follower), "GET", "/status")["last"].as_u64();
+    make_checkpoint(&cluster.node(leader), &cluster.node(follower));
+    let last = cluster.node(follower).status()["last"].as_u64();
     cluster.kill(&[follower]);
-    while admin_json(admin(leader), "GET", "/status")["base"].as_u64() <= last {
+    while cluster.node(leader).status()["base"].as_u64() <= last {
         write(&mut connect(leader), (0..80).map(|index| index % 20), 1);
-        make_checkpoint(admin(leader), admin(leader));
+        make_checkpoint(&cluster.node(leader), &cluster.node(leader));
     }
     cluster.restart(follower);
-    let has_fetched = || get(admin(follower), "/metrics").contains("\nquorate_state_transfers_total 1\n").then_some(());
-    poll_until(TIMEOUT, has_fetched).unwrap_or_else(|| panic!("{}", cluster.log_of(follower)));
-    let received = counter(admin(follower), "received_bytes");
+    wait_until("the follower fetches the delta", || {
+        cluster.node(follower).metrics().contains("\nquorate_state_transfers_total 1\n")
+    });
+    let received = counter(&cluster.node(follower), "received_bytes");
     assert!(received < 50 << 20, "twenty values and the history took {received} bytes");
     check(&mut connect(follower), 20);
     cluster.assert_equal_states();

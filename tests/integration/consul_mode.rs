@@ -1,7 +1,10 @@
 //! Tests of `quorate consul agent` as a drop-in replacement for Consul.
 
-use super::flags::request_via_socket;
-use super::*;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use serde_json::json;
+use testkit::{Process, Signal, http, quorate, temp_dir, wait_for};
 
 /// Goal: a reload adds and removes the services that the agent's configuration files define. An invalid file changes nothing.
 #[test]
@@ -17,32 +20,32 @@ fn a_reload_reads_the_configuration_directory_again() {
     };
     let agent = json!({
         "server": true,
-        "data_dir": data.path(),
+        "data_dir": data.join("agent"),
         "addresses": { "http": format!("unix://{}", socket.display()) },
         "ports": { "dns": -1, "https": 8501 },
         "acl": { "enabled": true, "default_policy": "deny", "tokens": { "master": "secret" } },
     });
     std::fs::write(file("agent"), agent.to_string()).unwrap();
     define("web", 80);
-    let node = Node(Command::new(QUORATE).args(["consul", "agent", "-config-dir"]).arg(dir.path()).spawn().unwrap());
+    let node = Process::spawn_logged(quorate(&["consul", "agent", "-config-dir"]).arg(dir.path()), &data.join("log"));
+    let request = |call: &str| http::request_on(UnixStream::connect(&socket).ok()?, call, "", b"");
     let await_services = |filter: &str, expected: &str| {
-        let path = format!("/v1/catalog/services?token=secret&filter={filter}");
-        wait_for(expected, || request_via_socket(&socket, "GET", &path).filter(|response| response.contains(expected)));
+        let call = format!("GET /v1/catalog/services?token=secret&filter={filter}");
+        wait_for(expected, || request(&call).filter(|response| response.text().contains(expected)));
     };
     await_services("", r#"{"consul":[],"web":[]}"#);
 
     define("db", 5432);
-    assert!(request_via_socket(&socket, "PUT", "/v1/agent/reload").unwrap().starts_with("HTTP/1.1 403"));
-    assert!(request_via_socket(&socket, "PUT", "/v1/agent/reload?token=secret").unwrap().starts_with("HTTP/1.1 200"));
+    assert_eq!(request("PUT /v1/agent/reload").unwrap().status, 403);
+    assert_eq!(request("PUT /v1/agent/reload?token=secret").unwrap().status, 200);
     await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
     await_services("ServicePort==80", r#"{"web":[]}"#);
 
-    let send_sighup = || support::cluster::signal(node.0.id() as i32, libc::SIGHUP);
     std::fs::write(file("web"), "{").unwrap();
-    send_sighup();
+    node.signal(Signal::HUP);
     std::thread::sleep(Duration::from_millis(500));
     await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
     std::fs::remove_file(file("web")).unwrap();
-    send_sighup();
+    node.signal(Signal::HUP);
     await_services("", r#"{"consul":[],"db":[]}"#);
 }

@@ -1,28 +1,15 @@
 //! Tests of real processes that are configured only by ZooKeeper's `zoo.cfg` and `myid` files.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
-use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use quorate_realms::tree::jute::Write as _;
-use support::cluster::QUORATE;
-use support::poll_until;
-use support::ports::free_port;
-use support::zk_client::{ZkClient, data_of};
-
-/// The time limit for each wait, long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+use quorate_realms::tree::ops::op;
+use testkit::zk::{ZkClient, data_of};
+use testkit::{Process, TIMEOUT, free_port, poll_until, quorate, run_ok, temp_dir, wait_for};
 
 /// The digest of `super:test`, as in ZooKeeper's own manual.
 const SUPER_DIGEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
-
-const RECONFIG: i32 = 16;
-const AUTH: i32 = 100;
 
 /// A server's directory, with `zoo.cfg` and `myid`, and its process. The process is killed on drop.
 struct Server {
@@ -30,19 +17,7 @@ struct Server {
     id: u8,
     client_addr: SocketAddr,
     peer_addr: SocketAddr,
-    process: Option<Child>,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-        if std::thread::panicking() {
-            eprintln!("server {}:\n{}", self.id, std::fs::read_to_string(self.dir.join("log")).unwrap_or_default());
-        }
-    }
+    process: Option<Process>,
 }
 
 impl Server {
@@ -79,21 +54,16 @@ impl Server {
 
     /// Formats the directory, from the configuration file only.
     fn format(&self, extra_args: &[&str]) {
-        let mut command = Command::new(QUORATE);
-        let output = command.arg("format").args(extra_args).arg("--zoo-cfg").arg(self.dir.join("zoo.cfg")).output();
-        let output = output.unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        run_ok(quorate(&["format", "--zoo-cfg"]).arg(self.dir.join("zoo.cfg")).args(extra_args));
     }
 
     fn start(&mut self) {
-        let log = File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
-        let mut command = Command::new(QUORATE);
-        command.arg("serve").arg("--zoo-cfg").arg(self.dir.join("zoo.cfg"));
-        self.process = Some(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        let mut command = quorate(&["serve", "--zoo-cfg"]);
+        self.process = Some(Process::spawn_logged(command.arg(self.dir.join("zoo.cfg")), &self.dir.join("log")));
     }
 
     fn connect(&self) -> ZkClient {
-        poll_until(TIMEOUT, || ZkClient::connect(self.client_addr)).expect("a server that takes clients")
+        wait_for("a session", || ZkClient::connect(self.client_addr))
     }
 
     /// Waits until the data at this path meets the condition, and returns it.
@@ -107,28 +77,19 @@ impl Server {
     }
 }
 
-fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
-}
-
 /// Changes the members as the super user, and returns the resulting configuration. A change of leader disconnects clients, so the
 /// request is repeated.
 fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
-    let mut auth = Vec::new();
-    auth.put_i32(0);
-    auth.put_bytes(b"digest");
-    auth.put_bytes(b"super:test");
     let mut record = Vec::new();
     record.put_bytes(joining.as_bytes());
     record.put_bytes(leaving.as_bytes());
     record.put_nullable(None);
     record.put_i64(-1);
-    let response = poll_until(TIMEOUT, || {
+    let (error, body) = wait_for("a response to reconfig", || {
         let mut client = ZkClient::connect(server.client_addr)?;
-        assert_eq!(client.call(AUTH, &auth)?.0, 0);
-        client.call(RECONFIG, &record)
+        assert_eq!(client.log_in("super", "test")?, 0);
+        client.call(op::RECONFIG, &record)
     });
-    let (error, body) = response.expect("an answer");
     if error == 0 { Ok(data_of(&body)) } else { Err(error) }
 }
 
@@ -158,7 +119,7 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     servers[1].await_data("/b", |text| text == "2");
     // After a restart, a server uses its stored membership, even if `zoo.cfg` now lists other servers.
     let mut restarted = servers.remove(2);
-    drop(restarted.process.take().map(|mut process| (process.kill(), process.wait())));
+    restarted.process = None;
     restarted.configure(&lines[..3]);
     restarted.start();
     restarted.await_data("/b", |text| text == "2");
@@ -191,13 +152,13 @@ fn reconfig_adds_and_removes_members() {
 
     let config_text = reconfig(&servers[3], "", "1").unwrap();
     assert!(!config_text.contains("server.1=") && config_text.contains("server.4="), "{config_text}");
-    assert_eq!(reconfig(&servers[3], "", "2,3"), Err(-8), "two voters are the least");
+    assert_eq!(reconfig(&servers[3], "", "2,3"), Err(-8), "at least two voters must remain");
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     let mut record = Vec::new();
     record.put_nullable(None);
     record.put_bytes(b"2");
     record.put_nullable(None);
     record.put_i64(-1);
-    let rejected = servers[3].connect().call(RECONFIG, &record);
+    let rejected = servers[3].connect().call(op::RECONFIG, &record);
     assert_eq!(rejected.map(|(error, _)| error), Some(-102), "the configuration is read-only for ordinary clients");
 }

@@ -1,20 +1,18 @@
 //! Tests that members have equal states. After each way of creating or replacing a state, the digests of three processes are
-//! compared. `QUORATE_SEED` seeds the random writes. `tests/upgrade.rs` makes the same comparison between different builds.
+//! compared. `QUORATE_SEED` seeds the random writes. `upgrade.rs` makes the same comparison between different builds.
 
 mod cluster;
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::CommandFactory;
-use cluster::{ALL_NODES, TestCluster, assert_success, path_str};
+use cluster::{ALL_NODES, TestCluster};
 use flate2::read::GzDecoder;
 use quorate::tools::Cli;
-use support::cluster::QUORATE;
+use testkit::digests::trailer;
+use testkit::{path_str, quorate, run_ok};
 
 const CONSUL_SNAPSHOT: &str = "bench/src/fuzz/captured/consul.snap";
 
@@ -37,7 +35,7 @@ fn check_restart(cluster: &mut TestCluster) -> PathBuf {
 fn check_fetch(cluster: &mut TestCluster) {
     cluster.kill(&[3]);
     cluster.change_members(&["remove", "3"]);
-    fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+    fs::remove_dir_all(&cluster.member(3).data).unwrap();
     cluster.join(3);
     cluster.write(3);
     assert!(cluster.has_fetched_a_snapshot(3));
@@ -50,7 +48,7 @@ fn import(system: &str) -> TestCluster {
         "consul" => cluster.bootstrap(&["import", system, path_str(&source_path(CONSUL_SNAPSHOT)), "--sessions"]),
         "etcd" => {
             let mut database = GzDecoder::new(File::open(source_path("src/bolt/captured/fresh.db.gz")).unwrap());
-            std::io::copy(&mut database, &mut File::create(cluster.file("etcd.db")).unwrap()).unwrap();
+            std::io::copy(&mut database, &mut File::create(cluster.dir.join("etcd.db")).unwrap()).unwrap();
             cluster.bootstrap(&["import", system, "etcd.db"]);
         }
         "zookeeper" => {
@@ -80,22 +78,22 @@ fn a_replayed_log_gives_the_state_that_the_members_had() {
     let mut old = TestCluster::new("format");
     old.bootstrap(&["format"]);
     old.write(1);
-    fs::copy(old.compare_states("start"), old.file("earlier")).unwrap();
+    fs::copy(old.compare_states("start"), old.dir.join("earlier")).unwrap();
     old.write(2);
     old.kill(&ALL_NODES);
     old.start(&ALL_NODES);
     old.write(3);
-    let expected = support::digests::trailer(&old.compare_states("restart of all")).unwrap();
+    let expected = trailer(&old.compare_states("restart of all")).unwrap();
     old.kill(&ALL_NODES);
 
     let mut new = TestCluster::new("snapshot replay");
     for id in ALL_NODES {
-        let replayed = new.data_dir(id).with_extension("snapshot");
-        let mut replay = Command::new(QUORATE);
-        replay.args(["snapshot", "replay", path_str(&old.file("earlier")), "--log", path_str(&old.data_dir(id))]);
-        assert_success(replay.args(["--until", &expected.index.to_string(), "--to", path_str(&replayed)]));
-        assert_eq!(support::digests::trailer(&replayed).unwrap().data_hash, expected.data_hash, "the log of node {id}");
-        assert_success(&mut new.command(id, &["snapshot", "restore", path_str(&replayed)]));
+        let replayed = new.member(id).data.with_extension("snapshot");
+        let mut replay = quorate(&["snapshot", "replay", path_str(&old.dir.join("earlier"))]);
+        replay.arg("--log").arg(&old.member(id).data);
+        run_ok(replay.args(["--until", &expected.index.to_string(), "--to", path_str(&replayed)]));
+        assert_eq!(trailer(&replayed).unwrap().data_hash, expected.data_hash, "the log of node {id}");
+        run_ok(&mut new.member(id).command(&["snapshot", "restore", path_str(&replayed)]));
     }
     new.start(&ALL_NODES);
     check_restart(&mut new);
@@ -122,9 +120,9 @@ fn members_that_join_a_directory_of_an_earlier_release_get_its_state() {
         let version = line.split(' ').next().unwrap();
         let mut cluster = TestCluster::new(&format!("a directory of {version}"));
         let archive = source_path(&format!("tests/old/{version}.tar.gz"));
-        assert_success(Command::new("tar").args(["-xzf", path_str(&archive), "-C", path_str(&cluster.file("."))]));
-        fs::rename(cluster.file("data"), cluster.data_dir(1)).unwrap();
-        cluster.cluster_id = None;
+        run_ok(Command::new("tar").args(["-xzf", path_str(&archive), "-C", path_str(&cluster.dir.join("."))]));
+        fs::rename(cluster.dir.join("data"), cluster.dir.join("node-1")).unwrap();
+        cluster.member(1).unset("cluster").unset("members"); // The node reads both from its data directory.
         cluster.start(&[1]);
         cluster.join(2);
         cluster.change_members(&["promote", "2"]);

@@ -1,89 +1,38 @@
 //! Tests of `quorate etcd` as a drop-in replacement for etcd. Real processes run with the command lines that other tools
 //! generate, unchanged except for the ports.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
-#[path = "etcd_mode/consul.rs"]
-mod consul;
-#[path = "etcd_mode/flags.rs"]
 mod flags;
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Read;
+use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::process::Command;
 use std::time::Duration;
 
-use quorate_tls::{self as tls, Socket};
+use quorate_tls as tls;
 use serde_json::{Value, json};
-use support::cluster::QUORATE;
-use support::pki::Authority;
-use support::poll_until;
-use support::ports::free_port;
-use support::seccomp::forbid_io_uring;
+use testkit::certificates::{Authority, Credentials};
+use testkit::http::{self, Response};
+use testkit::seccomp::forbid_io_uring;
+use testkit::{
+    Process, TIMEOUT, TlsConfig, assert_contains, free_port, program, quorate, run_failing, run_ok, temp_dir, wait_for,
+};
 
-/// A server process that is killed on drop.
-struct Node(Child);
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
-}
-
-fn start(flags: &[String]) -> Node {
-    Node(Command::new(QUORATE).arg("etcd").args(flags).stdout(Stdio::null()).spawn().unwrap())
+/// Starts a node that logs to a file beside its data directory.
+fn start(flags: &[String]) -> Process {
+    let data = flags.iter().find_map(|flag| flag.strip_prefix("--data-dir=")).unwrap();
+    Process::spawn_logged(quorate(&["etcd"]).args(flags), &Path::new(data).with_extension("log"))
 }
 
 /// Runs a node that must exit with an error, and returns its stderr.
 fn expect_failure(flags: &[String]) -> String {
-    let mut command = Command::new(QUORATE);
-    let mut node = Node(command.arg("etcd").args(flags).stderr(Stdio::piped()).spawn().unwrap());
-    let status = wait_for("its end", || node.0.try_wait().unwrap());
-    let mut output = String::new();
-    node.0.stderr.take().unwrap().read_to_string(&mut output).unwrap();
-    assert!(!status.success(), "{output}");
-    output
-}
-
-fn wait_for<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
-    poll_until(Duration::from_secs(120), poll).unwrap_or_else(|| panic!("timed out waiting for: {description}"))
-}
-
-type TlsConfig = Arc<rustls::ClientConfig>;
-
-/// Sends a raw request and returns the response, or `None` if the connection fails.
-fn request(addr: SocketAddr, tls: Option<&TlsConfig>, text: &str) -> Option<String> {
-    let stream = TcpStream::connect(addr).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    let mut socket = Socket::new(stream, "127.0.0.1", tls).unwrap();
-    socket.write_all(text.as_bytes()).ok()?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response).ok()?;
-    Some(response)
-}
-
-/// Sends an HTTP request and returns the status code and body.
-fn http(addr: SocketAddr, tls: Option<&TlsConfig>, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
-    let length = body.len();
-    let text = format!("{method} {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
-    let response = request(addr, tls, &text)?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    run_failing(quorate(&["etcd"]).args(flags))
 }
 
 /// Calls the gateway; returns `None` unless the call succeeds.
 fn call(addr: SocketAddr, tls: Option<&TlsConfig>, path: &str, body: Value) -> Option<Value> {
-    let (code, body) = http(addr, tls, "POST", path, &body.to_string())?;
-    (code == 200).then(|| serde_json::from_str(&body).unwrap())
+    Some(http::request(addr, tls, &format!("POST {path}"), "", body.to_string().as_bytes())?.ok()?.json())
 }
 
 fn put(addr: SocketAddr, tls: Option<&TlsConfig>) -> Option<Value> {
@@ -103,11 +52,11 @@ fn members(addr: SocketAddr) -> Option<Vec<(String, String)>> {
 /// Goal: kubeadm's static etcd pod runs with this program, its probes succeed, and the metrics port exposes no keys.
 #[test]
 fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
-    let (dir, authority) = (temp_dir(), |dir: &Path| Authority::new(dir, "etcd-ca"));
-    let authority = authority(dir.path());
-    let server = authority.issue("server", "/CN=cp1", "DNS:cp1,DNS:localhost,IP:127.0.0.1", 30);
-    let peer = authority.issue("peer", "/CN=cp1", "DNS:cp1,DNS:localhost,IP:127.0.0.1", 30);
-    let client = authority.issue("apiserver-etcd-client", "/CN=kube-apiserver", "DNS:client", 30);
+    let dir = temp_dir();
+    let authority = Authority::new(dir.path(), "etcd-ca");
+    let server = authority.issue("server", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
+    let peer = authority.issue("peer", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
+    let client = authority.issue("apiserver-etcd-client", "/CN=kube-apiserver", &["client"], 30);
     let (client_addr, second_addr, peer_addr, metrics) = (free_port(), free_port(), free_port(), free_port());
     let (ca, data) = (authority.ca.display(), dir.path().join("data"));
     let flags = [
@@ -132,28 +81,27 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
         format!("--trusted-ca-file={ca}"),
     ];
     let _node = start(&flags);
-    let probe = |path: &str| http(metrics, None, "GET", path, "").filter(|(code, _)| *code == 200);
+    let probe = |path: &str| http::request(metrics, None, &format!("GET {path}"), "", b"").and_then(Response::ok);
     wait_for("readiness", || probe("/readyz"));
     probe("/livez").expect("it is alive");
-    let (_, health) = probe("/health?exclude=NOSPACE&serializable=false").expect("the node is healthy");
-    assert_eq!(health.trim(), r#"{"health":"true","reason":""}"#);
-    let (_, metrics_page) = probe("/metrics").expect("a page for Prometheus");
-    assert!(metrics_page.contains("etcd_server_has_leader 1"), "{metrics_page}");
-    let (code, _) = http(metrics, None, "POST", "/v3/kv/range", r#"{"key":"YQ=="}"#).unwrap();
-    assert_eq!(code, 404, "the port for probes has no keys");
+    let health = probe("/health?exclude=NOSPACE&serializable=false").expect("the node is healthy");
+    assert_eq!(health.text().trim(), r#"{"health":"true","reason":""}"#);
+    assert_contains(&probe("/metrics").expect("a metrics page").text(), &["etcd_server_has_leader 1"]);
+    let response = http::request(metrics, None, "POST /v3/kv/range", "", br#"{"key":"YQ=="}"#).unwrap();
+    assert_eq!(response.status, 404, "the metrics port must not serve keys");
 
-    let tls_config = tls::client_config(&authority.ca, Some((&client.cert, &client.key))).unwrap();
+    let tls_config = authority.client_config(Some(&client));
     for addr in [client_addr, second_addr] {
         wait_for("a write", || put(addr, Some(&tls_config)));
     }
-    let anonymous = tls::client_config(&authority.ca, None).unwrap();
+    let anonymous = authority.client_config(None);
     assert!(put(client_addr, Some(&anonymous)).is_none() && put(client_addr, None).is_none());
 
     let file = dir.path().join("state.db");
-    let mut export = Command::new(QUORATE);
-    export.args(["export", "etcd"]).arg(&file).args(["--endpoint", &client_addr.to_string()]);
+    let mut export = quorate(&["export", "etcd"]);
+    export.arg(&file).args(["--endpoint", &client_addr.to_string()]);
     export.arg("--tls-ca").arg(&authority.ca).arg("--tls-cert").arg(&client.cert).arg("--tls-key").arg(&client.key);
-    assert!(export.status().unwrap().success());
+    run_ok(&mut export);
     assert_eq!(file.metadata().unwrap().len() % 512, 32, "a data file, and its checksum");
 }
 
@@ -162,10 +110,7 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
 fn a_container_needs_no_custom_seccomp_profile() {
     let (dir, peer_addr, client_addr) = (temp_dir(), free_port(), free_port());
     let flags = member_flags(dir.path(), "only", &[("only", peer_addr, client_addr)], &[]);
-    let run = || {
-        let mut command = Command::new(QUORATE);
-        Node(forbid_io_uring(command.arg("etcd").args(&flags)).spawn().unwrap())
-    };
+    let run = || Process::spawn_logged(forbid_io_uring(quorate(&["etcd"]).args(&flags)), &dir.join("log"));
     let node = run();
     wait_for("a write", || put(client_addr, None));
     drop(node); // Sends SIGKILL.
@@ -178,18 +123,18 @@ fn a_container_needs_no_custom_seccomp_profile() {
 #[test]
 fn systemd_is_notified_when_the_node_serves() {
     let dir = temp_dir();
-    let (program, notify_path) = (dir.path().join("etcd"), dir.path().join("notify"));
-    std::os::unix::fs::symlink(QUORATE, &program).unwrap();
+    let (link, notify_path) = (dir.join("etcd"), dir.join("notify"));
+    std::os::unix::fs::symlink(program(), &link).unwrap();
     let socket = UnixDatagram::bind(&notify_path).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let (client_addr, peer_addr) = (free_port(), free_port());
-    let mut command = Command::new(program);
+    let mut command = Command::new(link);
     command.env("ETCD_NAME", "host").env("ETCD_DATA_DIR", dir.path().join("default")).env("NOTIFY_SOCKET", notify_path);
     command.env("ETCD_LISTEN_CLIENT_URLS", format!("http://{client_addr}"));
     command.env("ETCD_ADVERTISE_CLIENT_URLS", format!("http://{client_addr}"));
     command.env("ETCD_LISTEN_PEER_URLS", format!("http://{peer_addr}"));
     command.env("ETCD_INITIAL_ADVERTISE_PEER_URLS", format!("http://{peer_addr}"));
-    let _node = Node(command.spawn().unwrap());
+    let _node = Process::spawn_logged(&mut command, &dir.join("log"));
     let mut output = [0; 64];
     let length = socket.recv(&mut output).expect("it says that it is ready");
     assert_eq!(&output[..length], b"READY=1");
@@ -231,9 +176,9 @@ fn members_bootstrap_a_cluster_and_others_join() {
     let tmp = temp_dir();
     let dir = tmp.path();
     let mut cluster: Vec<_> = ["c", "a", "b"].map(|name| (name, free_port(), free_port())).to_vec();
-    let mut nodes: Vec<Node> =
+    let mut nodes: Vec<Process> =
         cluster.iter().map(|(name, ..)| start(&member_flags(dir, name, &cluster, &[]))).collect();
-    wait_for("a write by each founder", || {
+    wait_for("a write through each member", || {
         cluster.iter().try_for_each(|(_, _, client_addr)| put(*client_addr, None).map(drop))
     });
     let expected_members = |cluster: &[(&str, SocketAddr, SocketAddr)]| {
@@ -251,9 +196,9 @@ fn members_bootstrap_a_cluster_and_others_join() {
     assert!(error.contains(&format!("etcdctl member add d --peer-urls={}", url(peer_addr))), "{error}");
     // As in etcd, adding a member requires that the members have been connected for five seconds.
     let add = || call(cluster[0].2, None, "/v3/cluster/member/add", json!({ "peerURLs": [url(peer_addr)] }));
-    assert_eq!(wait_for("a member more", add)["member"]["peerURLs"][0], url(peer_addr));
+    assert_eq!(wait_for("the addition of a member", add)["member"]["peerURLs"][0], url(peer_addr));
     nodes.push(start(&join_flags));
-    wait_for("a write by the newcomer, and its name", || {
+    wait_for("a write through the new member, and its name", || {
         put(client_addr, None)?;
         (members(client_addr)? == expected_members(&cluster)).then_some(())
     });
@@ -262,9 +207,9 @@ fn members_bootstrap_a_cluster_and_others_join() {
     let list = call(cluster[0].2, None, "/v3/cluster/member/list", json!({})).expect("the members");
     let added_member = list["members"].as_array().unwrap().iter().find(|member| member["name"] == "d");
     let removal = json!({ "ID": added_member.expect("the member has published its name")["ID"] });
-    call(cluster[0].2, None, "/v3/cluster/member/remove", removal).expect("a member less");
+    call(cluster[0].2, None, "/v3/cluster/member/remove", removal).expect("the member is removed");
     let mut removed = nodes.pop().unwrap();
-    assert!(wait_for("its end", || removed.0.try_wait().unwrap()).success());
+    assert!(removed.await_exit().success());
 
     // An initial member loses its disk. It must not restart empty, because it might then vote twice in one epoch.
     drop(nodes.remove(0));
@@ -281,10 +226,10 @@ fn members_bootstrap_a_cluster_and_others_join() {
 fn peer_certificates_must_match_their_hosts() {
     let tmp = temp_dir();
     let authority = Authority::new(tmp.path(), "peers");
-    let valid_cert = authority.issue("own", "/CN=member", "DNS:localhost", 30);
-    let wrong_cert = authority.issue("other", "/CN=member", "DNS:other.example", 30);
+    let valid_cert = authority.issue("own", "/CN=member", &["localhost"], 30);
+    let wrong_cert = authority.issue("other", "/CN=member", &["other.example"], 30);
     let cluster = ["a", "b"].map(|name| (name, free_port(), free_port()));
-    let run = |name: &str, credentials: &support::pki::Credentials| {
+    let run = |name: &str, credentials: &Credentials| {
         let files = [("cert", &credentials.cert), ("key", &credentials.key), ("trusted-ca", &authority.ca)];
         let files = files.map(|(kind, file)| format!("--peer-{kind}-file={}", file.display()));
         let flags = member_flags(tmp.path(), name, &cluster, &files.each_ref().map(String::as_str));
@@ -297,7 +242,7 @@ fn peer_certificates_must_match_their_hosts() {
     assert!(put(cluster[0].2, None).is_none(), "a certificate for another host was accepted");
     drop(impostor);
     let _second = run("b", &valid_cert);
-    wait_for("a write by each", || {
+    wait_for("a write through each member", || {
         cluster.iter().try_for_each(|(_, _, client_addr)| put(*client_addr, None).map(drop))
     });
 }
@@ -328,7 +273,7 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     let (first, _second) = (run("a"), run("b"));
     let cert_path = tmp.path().join("a/fixtures/client/cert.pem");
     wait_for("a certificate", || cert_path.exists().then_some(()));
-    let tls_config = wait_for("a whole one", || tls::client_config(&cert_path, None).ok());
+    let tls_config = wait_for("a complete certificate", || tls::client_config(&cert_path, None).ok());
     wait_for("a write in TLS", || put(cluster[0].2, Some(&tls_config)));
     let before = std::fs::read(&cert_path).unwrap();
     drop(first);
@@ -337,15 +282,16 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     assert_eq!(std::fs::read(&cert_path).unwrap(), before);
 
     let get_version = |host: &str, origin: &str| {
-        let text = format!("GET /version HTTP/1.1\r\nHost: {host}:1\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
-        request(plain_addr, None, &text).unwrap()
+        http::request(plain_addr, None, "GET /version", &format!("Host: {host}:1\r\nOrigin: {origin}\r\n"), b"")
+            .unwrap()
     };
     let allowed = "Access-Control-Allow-Origin: http://ours.example\r\n";
     let response = get_version("ours.example", "http://ours.example");
-    assert!(response.starts_with("HTTP/1.1 200") && response.contains(allowed), "{response}");
-    assert!(!get_version("ours.example", "http://other.example").contains("Access-Control"));
+    assert!(response.status == 200 && response.head.contains(allowed), "{}", response.head);
+    assert!(!get_version("ours.example", "http://other.example").head.contains("Access-Control"));
     let rebound = get_version("other.example", "http://other.example");
-    assert!(rebound.starts_with("HTTP/1.1 421") && rebound.contains("--host-whitelist \"other.example\""), "{rebound}");
+    assert_eq!(rebound.status, 421);
+    assert_contains(&rebound.text(), &["--host-whitelist \"other.example\""]);
 }
 
 /// Goal: a node never starts in a directory with etcd's data, and the command that the error message suggests imports that data.
@@ -362,10 +308,9 @@ fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let flags = member_flags(tmp.path(), "a", &[("a", free_port(), free_port())], &[]);
     let error = expect_failure(&flags);
     assert!(error.contains(&format!("quorate import etcd {}", file.display())), "{error}");
-    assert_eq!(std::fs::read_dir(tmp.path().join("a")).unwrap().count(), 1, "nothing was begun");
+    assert_eq!(std::fs::read_dir(tmp.path().join("a")).unwrap().count(), 1, "the node has created files");
 
-    let mut import = Command::new(QUORATE);
-    assert!(import.args(["import", "etcd"]).arg(&file).arg("--").args(&flags).status().unwrap().success());
+    run_ok(quorate(&["import", "etcd"]).arg(&file).arg("--").args(&flags));
     let _node = start(&flags);
     let client_addr = flags.last().unwrap().rsplit_once('/').unwrap().1.parse().unwrap();
     let count_request = json!({ "key": "AA==", "range_end": "AA==", "count_only": true });

@@ -2,23 +2,20 @@
 //!
 //! `QUORATE_ROUNDS=30` runs more rounds of kills. `QUORATE_SEED=N` repeats a run.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
 use quorate_client::{Client, Config, Pipe, Query, Range};
-use support::cluster::{Cluster, QUORATE};
-use support::small_disk::{Ballast, SmallDisk};
-use support::writers::{WriterPool, audit};
-use support::{env_or, poll_until};
-
-/// The time limit for writes to resume. An election takes one message if the leader died, and 0.9 to 1.8 s if it is unresponsive
-/// (`scripts/bench failover` measures both). The rest is a margin for slow, busy machines.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+use testkit::node::{incarnation_in, readmit};
+use testkit::seccomp::forbid_io_uring;
+use testkit::small_disk::SmallDisk;
+use testkit::writers::{WriterPool, audit};
+use testkit::zk::ZkClient;
+use testkit::{
+    Cluster, Signal, TIMEOUT, assert_contains, env_or, path_str, poll_until, quorate, run, run_ok, signal, wait_for,
+    wait_until,
+};
 
 fn sleep_ms(millis: u64) {
     std::thread::sleep(Duration::from_millis(millis));
@@ -27,17 +24,16 @@ fn sleep_ms(millis: u64) {
 /// Goal: `kill -9` of the leader, of a follower, and of all nodes, in turn, loses no data.
 #[test]
 fn acknowledged_writes_survive_kills() {
-    kill_in_turn(Cluster::start("kills"), env_or("QUORATE_ROUNDS", 6));
+    kill_in_turn(Cluster::start(), env_or("QUORATE_ROUNDS", 6));
 }
 
 /// Goal: `kill -9` also loses no data where io_uring is blocked, as it is in containers.
 #[test]
 fn acknowledged_writes_survive_kills_without_io_uring() {
-    let cluster = Cluster::start_without_io_uring("forbidden");
-    for id in 1..=3 {
-        let text = cluster.log_of(id);
-        assert!(text.contains("io_uring is filtered") && text.contains("epoll"), "{text}");
-    }
+    let mut program = quorate(&[]);
+    forbid_io_uring(&mut program);
+    let cluster = Cluster::start_with(program, &[]);
+    cluster.nodes().iter().for_each(|node| assert_contains(&node.log(), &["io_uring is filtered", "epoll"]));
     kill_in_turn(cluster, env_or("QUORATE_ROUNDS", 3));
 }
 
@@ -45,11 +41,10 @@ fn acknowledged_writes_survive_kills_without_io_uring() {
 /// for that, so the test makes several attempts.
 #[test]
 fn zookeeper_connection_survives_an_election() {
-    let cluster = Cluster::start("zk-election");
+    let cluster = Cluster::start();
     let has_survived = (0..5).any(|index| {
-        let (leader, addr) = (cluster.leader(), cluster.node(cluster.follower()).zk.unwrap());
-        let mut zk_client =
-            poll_until(RECOVERY_TIMEOUT, || support::zk_client::ZkClient::connect(addr)).expect("a session");
+        let (leader, addr) = (cluster.leader(), cluster.node(cluster.follower()).address("zk"));
+        let mut zk_client = wait_for("a session", || ZkClient::connect(addr));
         cluster.kill(&[leader]);
         let result = zk_client.create(&format!("/after-{index}"), "the kill");
         cluster.restart(leader);
@@ -62,7 +57,7 @@ fn zookeeper_connection_survives_an_election() {
 fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
     let seed = env_or("QUORATE_SEED", 1);
     let mut rng = Rng::new(seed);
-    let writers = WriterPool::start(cluster.servers(), 6, rng.next_u64());
+    let writers = WriterPool::start(&cluster.nodes(), 6, rng.next_u64());
     for round in 1..=rounds {
         let victims = match round % 3 {
             1 => vec![cluster.leader()],
@@ -74,16 +69,16 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
         writers.check();
         cluster.kill(&victims);
         if victims.len() < 3 {
-            let gap = writers.time_to_ack(RECOVERY_TIMEOUT);
+            let gap = writers.time_to_ack();
             println!("round {round}: {victims:?} killed, writes went on after {gap:?}");
         }
         // Restart some nodes immediately, and others after they have fallen behind.
         sleep_ms(rng.below(2) * 300);
         victims.iter().for_each(|id| cluster.restart(*id));
         cluster.await_ready(&victims);
-        writers.time_to_ack(RECOVERY_TIMEOUT);
+        writers.time_to_ack();
     }
-    cluster.set_step("comparing nodes and books after the last round");
+    cluster.set_step("auditing the acknowledged writes");
     let acks = writers.acks();
     audit(&cluster.nodes(), &writers.finish());
     println!("{acks} acknowledged writes are there after {rounds} rounds");
@@ -94,54 +89,47 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
 fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
     let (rounds, seed) = (env_or("QUORATE_ROUNDS", 6).div_ceil(3), env_or("QUORATE_SEED", 2));
     let mut rng = Rng::new(seed);
-    let mut cluster = Cluster::start("frozen");
-    let writers = WriterPool::start(cluster.servers(), 6, rng.next_u64());
+    let mut cluster = Cluster::start();
+    let writers = WriterPool::start(&cluster.nodes(), 6, rng.next_u64());
     for round in 1..=rounds {
         cluster.set_step(format!("freezing the leader in round {round} of {rounds} (QUORATE_SEED={seed})"));
         sleep_ms(rng.between(200, 600));
         let frozen = cluster.node(cluster.leader());
         let others: Vec<u64> = (1..=3).filter(|id| *id != frozen.id).collect();
-        let pinned_config = Config::new([frozen.native.clone()]);
-        let mut pinned_client =
-            poll_until(RECOVERY_TIMEOUT, || Pipe::connect(pinned_config.clone()).ok()).expect("a healthy cluster");
+        let pinned_config = frozen.client_config();
+        let mut pinned_client = wait_for("a healthy cluster", || Pipe::connect(pinned_config.clone()).ok());
         // The server list begins with the frozen node: the client must find another server by itself.
-        let mut servers = vec![frozen.native.clone()];
-        servers.extend(others.iter().map(|id| cluster.node(*id).native));
+        let servers = [frozen.id, others[0], others[1]].map(|id| cluster.node(id).address("native").to_string());
         let failover_config = Config::new(servers).timeout(Duration::from_secs(1));
-        let mut failover_client =
-            poll_until(RECOVERY_TIMEOUT, || Client::connect(failover_config.clone()).ok()).expect("a healthy cluster");
+        let mut failover_client = wait_for("a healthy cluster", || Client::connect(failover_config.clone()).ok());
         let marker_key = format!("mark/{round}");
-        poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"before").ok())
-            .expect("a healthy cluster");
+        wait_for("a healthy cluster", || failover_client.put(marker_key.as_bytes(), b"before").ok());
 
-        frozen.signal(libc::SIGSTOP);
+        signal(frozen.pid, Signal::STOP);
         let start = Instant::now();
-        let new_leader = poll_until(RECOVERY_TIMEOUT, || cluster.leader_among(&others));
+        let new_leader = wait_for("a new leader", || cluster.leader_among(&others));
         let election_time = start.elapsed();
-        let new_leader =
-            new_leader.unwrap_or_else(|| panic!("no new leader {RECOVERY_TIMEOUT:?} after node {} froze", frozen.id));
-        writers.time_to_ack(RECOVERY_TIMEOUT);
+        writers.time_to_ack();
         println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen.id);
-        let result = poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"after").ok());
-        result.expect("a client leaves a server that has fallen silent");
+        wait_for("the client to leave the frozen node", || failover_client.put(marker_key.as_bytes(), b"after").ok());
         // This request is in the frozen node's socket when it wakes up, and the node still believes that it leads.
         let query = Query::Range(Range { key: marker_key.clone().into_bytes(), ..Range::default() });
         let request_id = pinned_client.start_query(&query, false).unwrap();
         pinned_client.flush().unwrap();
-        frozen.signal(libc::SIGCONT);
+        signal(frozen.pid, Signal::CONT);
         match pinned_client.finish(request_id) {
             Ok(reply) => assert!(
                 reply.windows(5).any(|part| part == b"after"),
-                "a linearizable read from the old leader came from the past: {:?}",
+                "the old leader served a stale read: {:?}",
                 String::from_utf8_lossy(&reply)
             ),
             Err(error) => println!("round {round}: the old leader answered: {error}"),
         }
         cluster.await_ready(&[frozen.id]);
-        writers.time_to_ack(RECOVERY_TIMEOUT);
+        writers.time_to_ack();
         writers.check();
     }
-    cluster.set_step("comparing nodes and books after the last round");
+    cluster.set_step("auditing the acknowledged writes");
     audit(&cluster.nodes(), &writers.finish());
 }
 
@@ -149,16 +137,16 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
 #[test]
 fn a_flipped_byte_is_repaired_from_the_others() {
     let seed = env_or("QUORATE_SEED", 3);
-    let mut cluster = Cluster::start("flipped");
-    let writers = WriterPool::start(cluster.servers(), 4, seed);
-    poll_until(RECOVERY_TIMEOUT, || (writers.acks() > 1_000).then_some(())).expect("many writes");
+    let mut cluster = Cluster::start();
+    let writers = WriterPool::start(&cluster.nodes(), 4, seed);
+    wait_for("many writes", || (writers.acks() > 1_000).then_some(()));
     let histories = writers.finish();
     let victim = cluster.follower();
     cluster.set_step(format!("flipping a byte of node {victim} (QUORATE_SEED={seed})"));
     cluster.kill(&[victim]);
     let acked = &histories[0].acked;
     let (key, (value, _)) = acked.iter().nth(acked.len() / 2).expect("many writes");
-    let (file, offset) = find_bytes(&cluster.data_dir(victim), value).expect("the value is in a segment");
+    let (file, offset) = find_bytes(&cluster.node(victim).data, value).expect("the value is in a segment");
     let (is_intact, text) = inspect(&cluster, victim);
     assert!(is_intact, "a log that was only killed counts as damaged:\n{text}");
     flip_bit(&file, offset + 3);
@@ -168,45 +156,42 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     cluster.restart(victim);
     cluster.await_ready(&[victim]);
     audit(&cluster.nodes(), &histories);
-    assert!(cluster.log_of(victim).contains("a peer's copy"), "the damage was never noticed");
-    let repaired_at = find_bytes(&cluster.data_dir(victim), value);
+    assert!(cluster.node(victim).log().contains("a peer's copy"), "the damage was never noticed");
+    let repaired_at = find_bytes(&cluster.node(victim).data, value);
     assert_eq!(repaired_at, Some((file, offset)), "the batch was not written back to where it belongs");
 }
 
 /// Goal: a follower or leader with a full disk delays no other node, and rejoins once space is freed.
 #[test]
+#[ignore = "needs root and loop devices"]
 fn a_full_disk_stops_one_node_only() {
     let seed = env_or("QUORATE_SEED", 4);
-    let mut cluster = Cluster::start("full");
+    let mut cluster = Cluster::start();
     let victim = cluster.follower();
     cluster.set_step(format!("giving node {victim} a small disk"));
     cluster.kill(&[victim]);
-    let Some(disk) = SmallDisk::mount_over(&cluster.data_dir(victim), &cluster.dir.join("small.img")) else {
-        return println!("skipped: mounting a small disk takes root and a loop device");
-    };
-    let ballast = disk.ballast();
-    cluster.disk = Some(disk);
+    cluster.disks.push(SmallDisk::mount_over(&cluster.node(victim).data));
     cluster.restart(victim);
     cluster.await_ready(&[victim]);
-    let writers = WriterPool::start(cluster.servers(), 6, seed);
+    let writers = WriterPool::start(&cluster.nodes(), 6, seed);
     for is_leader in [false, true] {
         // On a slow machine another node may be elected before the disk is full. Then this node fails as a follower, and the test
         // tries again.
         let has_expected_role = (0..8).any(|_| {
             let role = if is_leader { "leader" } else { "follower" };
             cluster.set_step(format!("filling the disk of node {victim}, the {role} (QUORATE_SEED={seed})"));
-            let has_expected_role = fill_disk(&cluster, victim, &ballast, is_leader) == is_leader;
-            writers.time_to_ack(RECOVERY_TIMEOUT);
+            let has_expected_role = fill_disk(&cluster, victim, is_leader) == is_leader;
+            writers.time_to_ack();
             println!("the {role}'s disk is full, writes go on");
             cluster.kill(&[victim]);
-            ballast.remove();
+            cluster.disks[0].free();
             cluster.restart(victim);
             cluster.await_ready(&[victim]);
             has_expected_role
         });
-        assert!(has_expected_role, "a leader whose log outgrows its disk makes way");
+        assert!(has_expected_role, "a leader with a full disk did not transfer leadership");
     }
-    cluster.set_step("comparing nodes and books, with room on every disk");
+    cluster.set_step("auditing the acknowledged writes");
     audit(&cluster.nodes(), &writers.finish());
 }
 
@@ -214,45 +199,30 @@ fn a_full_disk_stops_one_node_only() {
 #[test]
 fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let seed = env_or("QUORATE_SEED", 5);
-    let mut cluster = Cluster::start("replaced");
-    let writers = WriterPool::start(cluster.servers(), 6, seed);
+    let mut cluster = Cluster::start();
+    let writers = WriterPool::start(&cluster.nodes(), 6, seed);
     let (replaced, leader) = (cluster.follower(), cluster.leader());
-    let member = |cluster: &Cluster, node_id: u64| {
-        let status = cluster.node(node_id).status()?;
-        status["members"].as_array()?.iter().find(|m| m["id"].as_u64() == Some(replaced)).cloned()
-    };
-    let before = poll_until(RECOVERY_TIMEOUT, || member(&cluster, leader)).expect("a member");
+    let before = wait_for("the list of members", || cluster.node(leader).member(replaced));
     cluster.set_step(format!("replacing the disk of node {replaced}"));
     cluster.kill(&[replaced]);
-    std::fs::remove_dir_all(cluster.data_dir(replaced)).unwrap();
-    let mut command = Command::new(QUORATE);
-    command.args(["format", "--join", "--config"]).arg(cluster.dir.join(format!("node-{replaced}.toml")));
-    let output = command.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let incarnation =
-        text.split("this is its incarnation ").nth(1).expect("its name").lines().next().unwrap().to_owned();
+    std::fs::remove_dir_all(cluster.node(replaced).data).unwrap();
+    let config = cluster.dir.join(format!("node-{replaced}.toml"));
+    let incarnation = incarnation_in(&run_ok(&mut quorate(&["format", "--join", "--config", path_str(&config)])));
     cluster.restart(replaced);
     // Wait a second. If the node wrongly considered itself a voter, its messages would reach the others in that time.
     sleep_ms(1_000);
-    let after = poll_until(RECOVERY_TIMEOUT, || member(&cluster, leader)).expect("a member");
-    assert_eq!(after, before, "the members are what they were");
-    writers.time_to_ack(RECOVERY_TIMEOUT);
+    let after = wait_for("the list of members", || cluster.node(leader).member(replaced));
+    assert_eq!(after, before, "the members have changed");
+    writers.time_to_ack();
 
-    let address = before["address"].as_str().unwrap();
-    let promoted = poll_until(RECOVERY_TIMEOUT, || {
-        cluster.post(cluster.leader(), &format!("/member/{replaced}?address={address}&incarnation={incarnation}"));
-        let member = member(&cluster, cluster.leader())?;
-        (member["role"] == "voter" && member["incarnation"] == incarnation.as_str()).then_some(())
-    });
-    promoted.expect("the new disk becomes the voter");
-    writers.time_to_ack(RECOVERY_TIMEOUT);
+    wait_for("the new disk to become a voter", || readmit(&cluster.nodes(), replaced, &incarnation));
+    writers.time_to_ack();
     cluster.await_ready(&[replaced]);
     // Check that the new disk's vote counts. With another member down, a majority needs that vote.
     cluster.set_step("killing the leader, so that the new disk is needed");
     let killed = cluster.leader();
     cluster.kill(&[killed]);
-    writers.time_to_ack(RECOVERY_TIMEOUT);
+    writers.time_to_ack();
     cluster.restart(killed);
     cluster.await_ready(&[1, 2, 3]);
     audit(&cluster.nodes(), &writers.finish());
@@ -260,26 +230,25 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
 
 /// Fills a node's disk and writes until the node reports that the disk is full. Returns true if the node was the leader and
 /// transferred leadership.
-fn fill_disk(cluster: &Cluster, victim: u64, ballast: &Ballast, is_leader: bool) -> bool {
+fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     if is_leader {
         // Retry the transfer. The node has just restarted, and it cannot become the leader until it has caught up.
-        let transferred = poll_until(RECOVERY_TIMEOUT, || ensure_leader(cluster, victim).then_some(()));
-        transferred.expect("leadership is handed over");
+        wait_until("the node leads", || ensure_leader(cluster, victim));
     }
     let errors_before = disk_full_count(cluster, victim);
-    ballast.allocate();
+    cluster.disks[0].fill();
     // The node first fills its existing segments, up to half a gigabyte. Write large values to speed that up.
-    let mut filler = poll_until(RECOVERY_TIMEOUT, || Client::connect(Config::new(cluster.servers())).ok())
-        .expect("a healthy cluster");
-    let full = poll_until(5 * RECOVERY_TIMEOUT, || {
+    let mut filler = wait_for("a healthy cluster", || Client::connect(cluster.client_config()).ok());
+    let full = poll_until(5 * TIMEOUT, || {
         let _ = filler.put(b"mark/filler", &[7; 200_000]);
         // A snapshot may hit the full disk first. The leader then transfers leadership only after the log has used up its last
         // segments.
-        let has_stepped_down = is_leader && cluster.log_of(victim).contains("disk is full: transferring leadership");
+        let has_stepped_down =
+            is_leader && cluster.node(victim).log().contains("disk is full: transferring leadership");
         let failed = disk_full_count(cluster, victim) > errors_before && cluster.leader() != victim;
         (has_stepped_down || failed).then_some(has_stepped_down)
     });
-    full.expect("its log outgrows its disk")
+    full.expect("the log fills the disk")
 }
 
 /// Returns whether the node is the leader. If it is not, requests a leadership transfer to it.
@@ -295,13 +264,12 @@ fn ensure_leader(cluster: &Cluster, id: u64) -> bool {
 /// Counts the disk-full errors in a node's output. A follower fails when it cannot append. A leader abandons the snapshot that
 /// would free space, transfers leadership, and then fails as a follower.
 fn disk_full_count(cluster: &Cluster, id: u64) -> usize {
-    cluster.log_of(id).matches("No space left on device").count()
+    cluster.node(id).log().matches("No space left on device").count()
 }
 
 /// Whether `quorate log inspect` finds a stopped node's log intact, and its output.
 fn inspect(cluster: &Cluster, id: u64) -> (bool, String) {
-    let mut command = Command::new(QUORATE);
-    let output = command.args(["log", "inspect"]).arg(cluster.data_dir(id)).output().unwrap();
+    let output = run(quorate(&["log", "inspect"]).arg(cluster.node(id).data));
     (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

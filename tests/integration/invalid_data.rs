@@ -2,40 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use quorate_base::checksum;
+use testkit::{Server, assert_contains, run_failing, run_ok, temp_dir};
 
-const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 
-/// Runs `quorate COMMAND`, which must exit within two minutes. Returns whether it failed, and its stderr.
-fn run(command: &str, dir: &Path, extra_args: &[&str]) -> (bool, String) {
-    let stderr_path = dir.with_extension("out");
-    let file = std::fs::File::create(&stderr_path).unwrap();
-    let mut child = Command::new(QUORATE)
-        .args([command, "--data"])
-        .arg(dir)
-        .args(["--native", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--cores", "1"])
-        .args(extra_args)
-        .stdout(Stdio::null())
-        .stderr(file)
-        .spawn()
-        .unwrap();
-    let start = Instant::now();
-    let status = loop {
-        if let Some(status) = child.try_wait().unwrap() {
-            break status;
-        }
-        if start.elapsed() > Duration::from_secs(120) {
-            let _ = child.kill();
-            let _ = child.wait();
-            panic!("`quorate {command}` runs in a directory that it must refuse ({extra_args:?})");
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    };
-    (!status.success(), std::fs::read_to_string(stderr_path).unwrap())
+fn format(dir: &Path) -> Command {
+    Server::new(dir).command(&["format", "--cluster", CLUSTER])
 }
 
 /// The length and hash of every file except the lock and the admin token.
@@ -50,35 +25,28 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
 
 fn assert_rejected(dir: &Path, extra_args: &[&str], fragments: &[&str]) {
     let before = contents(dir);
-    let (failed, output) = run("serve", dir, extra_args);
-    assert!(failed, "{output}");
-    for fragment in fragments {
-        assert!(output.contains(fragment), "no {fragment:?} in: {output}");
-    }
-    assert!(!output.contains("panicked"), "{output}");
+    let output = run_failing(Server::new(dir).command(&["serve"]).args(extra_args));
+    assert_contains(&output, fragments);
     assert_eq!(before, contents(dir), "something was written: {output}");
 }
 
 #[test]
 fn foreign_or_invalid_directory_is_rejected_unchanged() {
-    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+    let tmp = temp_dir();
     let dir = tmp.path().join("data");
     std::fs::create_dir(&dir).unwrap();
     assert_rejected(&dir, &[], &["`super`) is missing", "quorate format"]);
 
     std::fs::write(dir.join("super"), vec![0x5a; 32 << 10]).unwrap();
     assert_rejected(&dir, &[], &["super at offset 0", "not written by quorate", "pass the directory"]);
-    let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(failed && output.contains("exists already"), "{output}");
+    assert_contains(&run_failing(&mut format(&dir)), &["exists already"]);
     std::fs::remove_file(dir.join("super")).unwrap();
 
-    let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(!failed, "{output}");
-    let second_run = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(second_run.0 && second_run.1.contains("exists already"), "{}", second_run.1);
+    run_ok(&mut format(&dir));
+    assert_contains(&run_failing(&mut format(&dir)), &["exists already"]);
     let before = contents(&dir);
-    let (failed, output) = run("format", &dir, &["--ignore-formatted", "--cluster", CLUSTER]);
-    assert!(!failed && before == contents(&dir), "{output}");
+    run_ok(format(&dir).arg("--ignore-formatted"));
+    assert_eq!(before, contents(&dir));
     let other_cluster = "ffffffffffffffffffffffffffffffff";
     assert_rejected(
         &dir,
@@ -116,28 +84,17 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     assert_rejected(&dir, &[], &["segment-00001 is missing", "replace this member"]);
 }
 
-/// On a read-only file system, `serve` must fail with a clear message and change nothing. The test is skipped if this user may
-/// not mount file systems.
+/// On a read-only file system, `serve` must fail with a clear message and change nothing.
 #[test]
+#[ignore = "needs root"]
 fn read_only_file_system_is_reported() {
-    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-    let dir = tmp.path().join("data");
-    let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(!failed, "{output}");
-    let mount = |args: &[&str]| Command::new("mount").args(args).arg(&dir).status().is_ok_and(|s| s.success());
-    let mount_point = dir.to_str().unwrap();
-    if !mount(&["--bind", mount_point]) {
-        return println!("not run: this user may not mount");
-    }
-    let unmount = || drop(Command::new("umount").arg(&dir).status());
-    if !mount(&["-o", "remount,ro,bind"]) {
-        unmount();
-        return println!("not run: no read-only bind mounts here");
-    }
+    let tmp = temp_dir();
+    let dir = tmp.join("data");
+    run_ok(&mut format(&dir));
     let before = contents(&dir);
-    let (failed, output) = run("serve", &dir, &[]);
-    let after = contents(&dir);
-    unmount();
-    assert!(failed && output.to_lowercase().contains("read-only") && output.contains("--data"), "{output}");
-    assert_eq!(before, after);
+    run_ok(Command::new("mount").args(["--bind", "-o", "ro"]).args([&dir, &dir]));
+    let output = std::panic::catch_unwind(|| run_failing(&mut Server::new(&dir).command(&["serve"])));
+    run_ok(Command::new("umount").arg(&dir));
+    assert_contains(&output.unwrap().to_lowercase(), &["read-only", "--data"]);
+    assert_eq!(before, contents(&dir));
 }

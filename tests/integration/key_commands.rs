@@ -1,15 +1,11 @@
 //! Tests the output and exit statuses of the key-value CLI commands, on which scripts rely.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use support::cluster::{Cluster, QUORATE};
-use support::poll_until;
+use testkit::{Cluster, quorate, wait_until};
 
 struct Shell(PathBuf);
 
@@ -17,7 +13,7 @@ impl Shell {
     /// Builds a `quorate` command. In `line`, any text after ` -- ` is a script for `sh -c`.
     fn command(&self, line: &str) -> Command {
         let (args, script) = line.split_once(" -- ").unwrap_or((line, ""));
-        let mut command = Command::new(QUORATE);
+        let mut command = quorate(&[]);
         command.args(args.split(' ')).arg("--cluster").arg(&self.0).stdout(Stdio::piped()).stderr(Stdio::piped());
         if !script.is_empty() {
             command.args(["--", "sh", "-c", script]);
@@ -45,12 +41,12 @@ impl Shell {
 
 #[test]
 fn key_commands_work_from_a_shell() {
-    let cluster = Cluster::start("keys");
-    let shell = Shell(cluster.dir.join("cluster.json"));
+    let cluster = Cluster::start();
+    let shell = Shell(cluster.file());
     shell.check("put a one", "", "", 0);
     shell.check("put dir/b", "from standard input", "", 0);
     shell.check("get a", "", "one", 0);
-    shell.check("get nobody", "", "", 3);
+    shell.check("get missing", "", "", 3);
     shell.check("ls dir/ --values", "", "dir/b\tfrom standard input", 0);
 
     let watch = shell.start("watch dir/ --prefix --rev 2 --count 3", "");
@@ -66,16 +62,16 @@ fn key_commands_work_from_a_shell() {
     assert!(status == 3 && output.contains(r#""value":"two""#), "{output}");
 
     let (lease, _) = shell.run("lease grant 60", "");
-    shell.check(&format!("put mortal x --lease {lease}"), "", "", 0);
-    assert!(shell.run(&format!("lease show {lease}"), "").0.ends_with("\nmortal"));
+    shell.check(&format!("put leased x --lease {lease}"), "", "", 0);
+    assert!(shell.run(&format!("lease show {lease}"), "").0.ends_with("\nleased"));
     shell.check(&format!("lease revoke {lease}"), "", "", 0);
-    shell.check("get mortal", "", "", 3);
+    shell.check("get leased", "", "", 3);
 }
 
 #[test]
 fn a_lock_has_one_holder() {
-    let cluster = Cluster::start("lock");
-    let shell = Shell(cluster.dir.join("cluster.json"));
+    let cluster = Cluster::start();
+    let shell = Shell(cluster.file());
     let marker = cluster.dir.join("marks");
     // A lock holder fails if it finds another holder's marker.
     let script = format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marker.display());
@@ -86,7 +82,7 @@ fn a_lock_has_one_holder() {
 
     // If a holder dies, its lock is released when the TTL expires.
     let mut holder = shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marker.display()), "");
-    poll_until(Duration::from_secs(60), || marker.exists().then_some(())).expect("it has the lock");
+    wait_until("the holder has the lock", || marker.exists());
     let killed_at = Instant::now();
     holder.kill().unwrap();
     holder.wait().unwrap();

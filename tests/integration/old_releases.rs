@@ -1,24 +1,17 @@
 //! Tests that this build opens the data directories of every release. `tests/old/VERSION.tar.gz` holds a small directory of one
 //! node.
 //!
-//! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test old -- --ignored`. Then add the release and its
-//! commit to `tests/old/releases`.
-
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
+//! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test integration -- --ignored
+//! create_release_archive`. Then add the release and its commit to `tests/old/releases`.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use quorate_client::{Client, Config, Grant, Op, Put, Range, Session};
+use quorate_client::{Client, Grant, Op, Put, Range, Session};
 use quorate_realms::machine::FEATURE_LEVEL;
-use support::cluster::{QUORATE, get};
-use support::poll_until;
-use support::ports::free_port;
-use support::zk_client::ZkClient;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use testkit::zk::ZkClient;
+use testkit::{Server, TempDir, path_str, quorate, run_ok, temp_dir, wait_for};
 
 /// The number of keys in an archived directory. `fill` writes each key twice, with a snapshot between the two rounds.
 const KEYS: u64 = 300;
@@ -28,55 +21,17 @@ fn value(key: u64, round: u64) -> Vec<u8> {
     format!("value {key} of round {round} ").repeat(1 + key as usize % 7).into_bytes()
 }
 
-/// A single-node server process.
-struct Server {
-    child: Child,
-    native: String,
-    zk: String,
-    admin: std::net::SocketAddr,
+fn start(data: &Path, flags: &[(&str, &str)]) -> Server {
+    let mut server = Server::new(data);
+    for (flag, value) in flags {
+        server.set(flag, value);
+    }
+    server.listen("zk").start();
+    server
 }
 
-impl Server {
-    fn start(data: &Path) -> Server {
-        Server::start_with(data, &[])
-    }
-
-    fn start_with(data: &Path, flags: &[&str]) -> Server {
-        let [native, zk, admin] = [(); 3].map(|()| free_port().to_string());
-        let mut command = Command::new(QUORATE);
-        command.args(["serve", "--cores", "1", "--native", &native, "--zk", &zk, "--admin", &admin, "--data"]);
-        let child = command.arg(data).args(flags).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-        let server = Server { child, native, zk, admin: admin.parse().unwrap() };
-        let ready = poll_until(TIMEOUT, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()));
-        ready.expect("a node alone is soon ready");
-        server
-    }
-
-    fn level(&self) -> Option<u64> {
-        let response = get(self.admin, "/status");
-        serde_json::from_str::<serde_json::Value>(response.split_once("\r\n\r\n")?.1).ok()?["level"].as_u64()
-    }
-
-    fn client(&self) -> Client {
-        Client::connect(Config::new([self.native.clone()])).unwrap()
-    }
-
-    /// Stops the node cleanly, so that nothing more is written until the next start.
-    fn stop(mut self) {
-        support::cluster::signal(self.child.id() as i32, libc::SIGTERM);
-        assert!(self.child.wait().unwrap().success());
-    }
-
-    fn zk_client(&self) -> ZkClient {
-        ZkClient::connect(self.zk.parse().unwrap()).expect("a node that is ready")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn zk_client(server: &Server) -> ZkClient {
+    ZkClient::connect(server.address("zk")).expect("a session")
 }
 
 fn fill(server: &Server) {
@@ -91,17 +46,10 @@ fn fill(server: &Server) {
         if round == 0 {
             client.compact(KEYS / 2).unwrap();
             // Take a snapshot halfway, so that the directory holds both a snapshot and a log after it.
-            let snapshot = temp_dir().path().join("saved");
-            std::fs::create_dir_all(snapshot.parent().unwrap()).unwrap();
-            let save = ["snapshot", "save", snapshot.to_str().unwrap(), "--admin", &server.admin.to_string()];
-            let output = Command::new(QUORATE).args(save).output().unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            std::fs::remove_dir_all(snapshot.parent().unwrap()).unwrap();
-            let mut session_client = Client::connect(
-                Config::new([server.native.clone()])
-                    .exactly_once(Session { window: 4, ttl: Duration::from_secs(80_000) }),
-            )
-            .unwrap();
+            let (snapshot, admin) = (server.data.with_extension("saved"), server.address("admin").to_string());
+            run_ok(&mut quorate(&["snapshot", "save", path_str(&snapshot), "--admin", &admin]));
+            let session = Session { window: 4, ttl: Duration::from_secs(80_000) };
+            let mut session_client = Client::connect(server.client_config().exactly_once(session)).unwrap();
             let ops: Vec<Op> = (0..50u64)
                 .map(|key| Op::Put(Put { key: format!("exact/{key}").into_bytes(), ..Put::default() }))
                 .collect();
@@ -109,7 +57,7 @@ fn fill(server: &Server) {
         }
     }
     client.delete(b"key/0007").unwrap();
-    assert_eq!(server.zk_client().create("/old", "a znode"), Some(0));
+    assert_eq!(zk_client(server).create("/old", "a znode"), Some(0));
 }
 
 fn check(server: &Server) {
@@ -131,21 +79,16 @@ fn check(server: &Server) {
         client.range(Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() }).unwrap().kvs.len(),
         50
     );
-    assert_eq!(server.zk_client().get("/old", false), Some(Ok("a znode".into())));
+    assert_eq!(zk_client(server).get("/old", false), Some(Ok("a znode".into())));
 }
 
 fn archive(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/old/{version}.tar.gz"))
 }
 
-fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
-}
-
-fn unpack(version: &str) -> tempfile::TempDir {
+fn unpack(version: &str) -> TempDir {
     let tmp = temp_dir();
-    let unpacked = Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(tmp.path()).status();
-    assert!(unpacked.unwrap().success());
+    run_ok(Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(tmp.path()));
     tmp
 }
 
@@ -160,7 +103,7 @@ fn directories_of_all_releases_open() {
         let tmp = unpack(version);
         let data = tmp.path().join("data");
         for _ in 0..2 {
-            let server = Server::start(&data);
+            let mut server = start(&data, &[]);
             check(&server);
             server.client().put(b"new", b"written by this build").unwrap();
             server.stop();
@@ -173,7 +116,7 @@ fn directories_of_all_releases_open() {
 #[test]
 fn a_log_with_an_overlong_name_is_replayed() {
     let tmp = unpack("0.3.0-long-name");
-    let server = Server::start(&tmp.path().join("data"));
+    let mut server = start(&tmp.join("data"), &[]);
     server.client().put(b"new", b"written by this build").unwrap();
     assert_eq!(server.client().get(b"a").unwrap().unwrap().value, b"b");
     server.stop();
@@ -182,33 +125,31 @@ fn a_log_with_an_overlong_name_is_replayed() {
 /// Goal: holding the feature level keeps a rollback possible, and a hold below the current level is harmless.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
-    let (tmp, hold) = (unpack("0.2.1"), ["--hold-feature-level", "2"]);
+    let (tmp, hold) = (unpack("0.2.1"), [("hold-feature-level", "2")]);
     for (flags, level) in [(&hold[..], 2), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
-        let server = Server::start_with(&tmp.path().join("data"), flags);
+        let mut server = start(&tmp.path().join("data"), flags);
         // Write first, so that a wrong rise of the level would be visible below. A leader proposes a new level as early as
         // possible, so any such proposal precedes these writes.
         for _ in 0..20 {
             server.client().put(b"new", b"written by this build").unwrap();
         }
-        let reached_level = poll_until(TIMEOUT, || server.level().filter(|actual| *actual >= level.into()));
-        assert_eq!(reached_level, Some(level.into()), "with {flags:?}");
+        let reached_level =
+            wait_for("the level", || server.status()["level"].as_u64().filter(|actual| *actual >= level.into()));
+        assert_eq!(reached_level, u64::from(level), "with {flags:?}");
         check(&server);
         server.stop();
     }
 }
 
 #[test]
-#[ignore = "makes a directory to be kept"]
+#[ignore = "manual: writes an archive to tests/old"]
 fn create_release_archive() {
     let version = std::env::var("QUORATE_KEEP").expect("QUORATE_KEEP names the release");
     let tmp = temp_dir();
     let data = tmp.path().join("data");
-    let output = Command::new(QUORATE).args(["format", "--disk", "200M", "--data"]).arg(&data).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let server = Server::start(&data);
+    let mut server = start(&data, &[("disk", "200M")]);
     fill(&server);
     check(&server);
     server.stop();
-    let packed = Command::new("tar").arg("-czf").arg(archive(&version)).arg("-C").arg(tmp.path()).arg("data").status();
-    assert!(packed.unwrap().success());
+    run_ok(Command::new("tar").arg("-czf").arg(archive(&version)).arg("-C").arg(tmp.path()).arg("data"));
 }

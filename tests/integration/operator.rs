@@ -1,36 +1,24 @@
 //! Tests the output and error messages of the operator commands against real nodes.
 
-#[path = "operator/backups.rs"]
 mod backups;
-#[path = "operator/looks.rs"]
-mod looks;
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
+mod diagnostics;
 
 use std::ffi::OsStr;
 use std::fmt::Debug;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::process::{Output, Stdio};
 
-use quorate_client::{Client, Config};
-use support::cluster::{Cluster, QUORATE, get};
-use support::poll_until;
-use support::ports::free_port;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use quorate_client::Client;
+use testkit::{Cluster, Process, Server, TIMEOUT, free_port, path_str, poll_until, temp_dir, wait_for, wait_until};
 
 fn quorate<S: AsRef<OsStr>>(args: &[S]) -> Output {
-    Command::new(QUORATE).args(args).stdin(Stdio::null()).output().unwrap()
+    testkit::run(testkit::quorate(&[]).args(args))
 }
 
 /// Returns the output of a command that must succeed.
 fn run_ok<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
-    let Output { status, stdout, stderr } = quorate(args);
-    let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-    assert!(status.success(), "{args:?} failed: {out}{err}");
-    out.into_owned()
+    testkit::run_ok(testkit::quorate(&[]).args(args))
 }
 
 /// Returns a command's JSON output. Ignores the exit status, because slow disks on a busy machine can make it nonzero.
@@ -42,11 +30,7 @@ fn run_json<S: AsRef<OsStr> + Debug>(args: &[S]) -> serde_json::Value {
 
 /// Returns the error output of a command that must fail with a message, not with a panic.
 fn run_failing<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
-    let Output { status, stderr, .. } = quorate(args);
-    let output = String::from_utf8_lossy(&stderr).into_owned();
-    assert!(matches!(status.code(), Some(1 | 2)), "{args:?} ended with {status}: {output}");
-    assert!(!output.is_empty() && !output.contains("panicked"), "{args:?}: {output}");
-    output
+    testkit::run_failing(testkit::quorate(&[]).args(args))
 }
 
 /// Repeats a command until it succeeds and prints `expected`, and returns its output. The retries are needed because the cluster
@@ -58,7 +42,7 @@ fn retry_until_output<S: AsRef<OsStr> + Debug>(args: &[S], expected: &str) -> St
         output = [stdout, stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
         (status.success() && output.contains(expected)).then(|| output.clone())
     });
-    result.unwrap_or_else(|| panic!("{args:?} never said {expected:?}: {output}"))
+    result.unwrap_or_else(|| panic!("{args:?} never printed {expected:?}: {output}"))
 }
 
 /// Repeats a failing command until its error contains all `fragments`.
@@ -71,39 +55,16 @@ fn await_failure<S: AsRef<OsStr> + Debug>(args: &[S], fragments: &[&str]) {
     result.unwrap_or_else(|| panic!("{args:?} was not refused with {fragments:?}: {output}"));
 }
 
-fn path_str(path: &Path) -> &str {
-    path.to_str().unwrap()
-}
-
 /// Returns a function that appends `--cluster FILE` to its arguments.
 fn cluster_args(file: &Path) -> impl Fn(&[&str]) -> Vec<String> {
     move |args| [args, &["--cluster", path_str(file)]].concat().into_iter().map(str::to_owned).collect()
 }
 
-/// A child process that is killed on drop.
-struct Server(Child);
-
-impl Server {
-    fn start(args: &[&str]) -> Server {
-        // Formatting fails harmlessly if the directory already exists.
-        let _ = Command::new(QUORATE).arg("format").args(args).output();
-        let mut command = Command::new(QUORATE);
-        Server(command.arg("serve").args(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Goal: show the status of a cluster, transfer leadership, change members, save a snapshot, and restore it as a new cluster.
 #[test]
 fn an_operator_runs_a_cluster_by_commands() {
-    let mut cluster = Cluster::start("operator");
-    let file = cluster.dir.join("cluster.json");
+    let mut cluster = Cluster::start();
+    let file = cluster.file();
     let with_cluster = cluster_args(&file);
 
     cluster.set_step("asking for the status");
@@ -116,7 +77,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     });
     settled.unwrap_or_else(|| panic!("{text}"));
     // A single admin port reports on all nodes.
-    let admin_addr = cluster.node(1).admin.to_string();
+    let admin_addr = cluster.node(1).address("admin").to_string();
     let json = run_json(&["status", "--json", "--admin", &admin_addr]);
     assert_eq!((json["leader"].as_u64(), json["nodes"].as_array().unwrap().len()), (Some(leader), 3));
     for key in ["node", "leader", "epoch", "commit", "applied", "lag"] {
@@ -132,15 +93,15 @@ fn an_operator_runs_a_cluster_by_commands() {
     let leader = cluster.node(transferee);
     let other = cluster.node((1..=3).find(|id| *id != transferee).unwrap());
     await_failure(
-        &["transfer", "--admin", &other.admin.to_string()],
+        &["transfer", "--admin", &other.address("admin").to_string()],
         &[&format!("node {transferee} is the leader"), "--admin"],
     );
 
     cluster.set_step("saving a snapshot");
-    let mut client = Client::connect(Config::new([leader.native.clone()])).unwrap();
+    let mut client = leader.client();
     for n in 0..500 {
         let (key, value) = (format!("key-{n}"), format!("value-{n}"));
-        poll_until(TIMEOUT, || client.put(key.as_bytes(), value.as_bytes()).ok()).expect("a majority");
+        wait_for("a write", || client.put(key.as_bytes(), value.as_bytes()).ok());
     }
     let snapshot = cluster.dir.join("saved");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
@@ -151,28 +112,23 @@ fn an_operator_runs_a_cluster_by_commands() {
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&second_snapshot), "--stale"]), "");
 
     cluster.set_step("restoring the snapshot as a cluster of one");
-    let (native, admin) = (free_port().to_string(), free_port().to_string());
-    let data = cluster.dir.join("restored");
-    let flags = ["--data", path_str(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
-    run_ok(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat());
-    assert!(
-        run_failing(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat()).contains("exists already")
-    );
-    {
-        let _server = Server::start(&flags);
-        let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
-        for n in 0..500 {
-            let record = client.get(format!("key-{n}").as_bytes()).unwrap().expect("it was in the snapshot");
-            assert_eq!(record.value, format!("value-{n}").as_bytes());
-        }
-        let revision = client.put(b"after", b"the restore").unwrap();
-        assert!(revision > 500, "revisions began anew: {revision}");
-        let text = run_json(&["status", "--json", "--admin", &admin]);
-        assert_ne!(text["nodes"][0]["cluster"], json["nodes"][0]["cluster"], "two clusters of one name");
+    let mut server = Server::new(&cluster.dir.join("restored"));
+    let mut restore = server.command(&["snapshot", "restore", path_str(&snapshot)]);
+    testkit::run_ok(&mut restore);
+    assert!(testkit::run_failing(&mut restore).contains("exists already"));
+    server.start();
+    let mut client = server.client();
+    for n in 0..500 {
+        let record = client.get(format!("key-{n}").as_bytes()).unwrap().expect("it was in the snapshot");
+        assert_eq!(record.value, format!("value-{n}").as_bytes());
     }
+    let revision = client.put(b"after", b"the restore").unwrap();
+    assert!(revision > 500, "the revision was reset: {revision}");
+    assert_ne!(server.status()["cluster"], json["nodes"][0]["cluster"], "the restored cluster has the old id");
     // Writes made after the restore must survive a restart.
-    let _server = Server::start(&flags);
-    let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+    server.kill();
+    server.start();
+    let mut client = server.client();
     assert!(client.get(b"after").unwrap().is_some() && client.get(b"key-7").unwrap().is_some());
 
     cluster.set_step("damaging a snapshot");
@@ -205,25 +161,25 @@ fn an_operator_runs_a_cluster_by_commands() {
         let down = output.contains("1 of 3 voters answer") && output.contains("its process does not run");
         (status.code() == Some(1) && down).then_some(output)
     };
-    poll_until(TIMEOUT, leaderless).expect("the survivor notices");
+    wait_for("a status without a majority", leaderless);
     let output = run_failing(&with_cluster(&["snapshot", "save", path_str(&cluster.dir.join("never"))]));
     assert!(output.contains("no leader") && output.contains("1 of 3"), "{output}");
     let existing = cluster.dir.join("existing");
-    run_ok(&["snapshot", "save", path_str(&existing), "--stale", "--admin", &other.admin.to_string()]);
+    run_ok(&["snapshot", "save", path_str(&existing), "--stale", "--admin", &other.address("admin").to_string()]);
 }
 
 /// Goal: a node joins, becomes a voter, and leaves, all by commands.
 #[test]
 fn a_member_joins_is_promoted_and_leaves() {
-    let mut cluster = Cluster::start("members");
-    let file = cluster.dir.join("cluster.json");
+    let mut cluster = Cluster::start();
+    let file = cluster.file();
     let with_cluster = cluster_args(&file);
     assert_eq!(retry_until_output(&with_cluster(&["member", "list"]), "").matches("voter").count(), 3);
-    let status = cluster.node(1).status().unwrap();
+    let status = cluster.node(1).status();
     let peers: Vec<_> = status["members"].as_array().unwrap().iter().collect();
     let first = peers[0]["address"].as_str().unwrap();
 
-    cluster.set_step("refusing what cannot be");
+    cluster.set_step("sending invalid changes");
     await_failure(&with_cluster(&["member", "add", "2", "127.0.0.1:9"]), &["already a member"]);
     await_failure(&with_cluster(&["member", "promote", "4"]), &["not a member"]);
     await_failure(&with_cluster(&["member", "remove", "4"]), &["not a member"]);
@@ -231,41 +187,20 @@ fn a_member_joins_is_promoted_and_leaves() {
     assert!(run_failing(&with_cluster(&["member", "add", "4", "nowhere"])).contains("invalid"));
 
     cluster.set_step("letting node 4 join");
-    let (peer, native, admin) = (free_port().to_string(), free_port().to_string(), free_port().to_string());
-    let (data, secret) = (cluster.dir.join("node-4"), cluster.dir.join("peer.secret"));
+    let mut server = Server::new(&cluster.dir.join("node-4"));
+    let peer = server.listen("peer").address("peer").to_string();
     let members: Vec<String> =
         peers.iter().map(|m| format!("{}={}", m["id"], m["address"].as_str().unwrap())).collect();
     let members = format!("{},4={peer}", members.join(","));
-    let cluster_id = status["cluster"].as_str().unwrap();
-    let flags = [
-        "--node",
-        "4",
-        "--data",
-        path_str(&data),
-        "--cluster",
-        cluster_id,
-        "--members",
-        &members,
-        "--peer-secret",
-        path_str(&secret),
-        "--native",
-        &native,
-        "--admin",
-        &admin,
-        "--zk",
-        "off",
-        "--cores",
-        "1",
-    ];
-    run_ok(&[&["format", "--join"], &flags[..]].concat());
-    let _server = Server::start(&flags);
+    server.set("node", 4).set("cluster", status["cluster"].as_str().unwrap()).set("members", members);
+    testkit::run_ok(&mut server.set("peer-secret", "peer.secret").command(&["format", "--join"]));
+    server.spawn();
     let text = run_ok(&with_cluster(&["member", "add", "4", &peer]));
     assert!(text.contains("learner") && text.contains(&peer) && text.contains(first), "{text}");
-    poll_until(TIMEOUT, || quorate(&with_cluster(&["member", "promote", "4"])).status.success().then_some(()))
-        .expect("a learner that has caught up is promoted");
+    wait_until("the learner is promoted", || quorate(&with_cluster(&["member", "promote", "4"])).status.success());
     assert_eq!(run_ok(&with_cluster(&["member", "list"])).matches("voter").count(), 4);
-    let admins: Vec<String> = cluster.nodes().iter().map(|node| node.admin.to_string()).collect();
-    let admins = format!("{},{admin}", admins.join(","));
+    let admins: Vec<String> = cluster.nodes().iter().map(|node| node.address("admin").to_string()).collect();
+    let admins = format!("{},{}", admins.join(","), server.address("admin"));
     let text = poll_until(TIMEOUT, || {
         let output = quorate(&["status", "--json", "--admin", &admins]);
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
@@ -295,7 +230,7 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
     for line in page.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
             let (name, text) = help.split_once(' ').expect("help has a text");
-            assert!(is_name(name) && !text.is_empty() && !families.contains_key(name), "{name} stands there twice");
+            assert!(is_name(name) && !text.is_empty() && !families.contains_key(name), "{name} appears twice");
             help_name = name.to_owned();
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let (name, kind) = kind.split_once(' ').unwrap();
@@ -322,7 +257,7 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
                 }
                 _ => name,
             };
-            assert_eq!(base, current, "{line} stands in another family");
+            assert_eq!(base, current, "{line} is in another family");
             family.samples.push((name.to_owned(), labels.to_owned(), value));
         }
     }
@@ -332,21 +267,15 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
 /// Goal: the metrics page is valid Prometheus text format even with several event loops, and its values change.
 #[test]
 fn metrics_are_in_prometheus_text_format() {
-    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-    let (data, native, admin, zk) = (tmp.path().join("data"), free_port(), free_port(), free_port());
-    let (native, addr, zk) = (native.to_string(), admin.to_string(), zk.to_string());
-    let flags =
-        ["--data", path_str(&data), "--native", &native, "--admin", &addr, "--zk", &zk, "--cores", "4", "--pin", "no"];
-    let _server = Server::start(&flags);
-    let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+    let tmp = temp_dir();
+    let mut server = Server::new(&tmp.join("data"));
+    server.listen("zk").set("cores", 4).start();
+    let mut client = server.client();
     for n in 0..200 {
         client.put(format!("key-{n}").as_bytes(), b"value").unwrap();
         client.get(b"key-0").unwrap();
     }
-    let page = || {
-        let response = get(admin, "/metrics");
-        parse_metrics(response.split_once("\r\n\r\n").expect("a page").1)
-    };
+    let page = || parse_metrics(&server.metrics());
     let sum = |families: &std::collections::BTreeMap<String, Family>, family: &str, pattern: &str| -> f64 {
         let family = families.get(family).unwrap_or_else(|| panic!("no {family}"));
         family

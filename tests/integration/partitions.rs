@@ -5,21 +5,15 @@
 //!
 //! `QUORATE_ROUNDS=30` runs more rounds. `QUORATE_SEED=N` repeats a run.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
-use quorate_client::{Client, Config};
-use support::lan::Lan;
-use support::writers::{WriterPool, audit};
-use support::{env_or, poll_until};
-
-/// The time limit for the cluster to serve again. The election timeout is between 0.9 and 1.8 s. The rest is a margin for slow,
-/// busy machines.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+use quorate_client::Client;
+use testkit::lan::Lan;
+use testkit::node::leader_of;
+use testkit::writers::{WriterPool, audit};
+use testkit::{env_or, wait_for};
 
 /// How long a partitioned leader may still serve. It steps down when no quorum has responded within the election timeout.
 const STEP_DOWN_TIME: Duration = Duration::from_secs(5);
@@ -50,14 +44,12 @@ const PARTITION_KINDS: [PartitionKind; 6] = [
 ];
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn no_partition_loses_a_write_or_serves_stale_data() {
     let (rounds, seed) = (env_or("QUORATE_ROUNDS", PARTITION_KINDS.len() as u64), env_or("QUORATE_SEED", 5));
     let mut rng = Rng::new(seed);
-    let Some(mut lan) = Lan::start("lan") else {
-        return println!("skipped: network namespaces take root and `ip`");
-    };
-    let servers: Vec<String> = lan.nodes().into_iter().map(|node| node.native).collect();
-    let writers = WriterPool::start(servers, 6, rng.next_u64());
+    let mut lan = Lan::start();
+    let writers = WriterPool::start(&lan.nodes(), 6, rng.next_u64());
     for round in 0..rounds {
         let kind = PARTITION_KINDS[(round % PARTITION_KINDS.len() as u64) as usize];
         lan.set_step(format!("{kind:?}, round {} of {rounds} (QUORATE_SEED={seed})", round + 1));
@@ -65,10 +57,10 @@ fn no_partition_loses_a_write_or_serves_stale_data() {
         writers.check();
         run_round(&lan, kind, &writers, &format!("mark/{round}"));
         lan.heal();
-        lan.await_ready(&[1, 2, 3]);
-        writers.time_to_ack(RECOVERY_TIMEOUT);
+        lan.await_ready();
+        writers.time_to_ack();
     }
-    lan.set_step("comparing nodes and books after the last round");
+    lan.set_step("auditing the acknowledged writes");
     let acks = writers.acks();
     audit(&lan.nodes(), &writers.finish());
     println!("{acks} acknowledged writes are there after {rounds} rounds");
@@ -76,16 +68,15 @@ fn no_partition_loses_a_write_or_serves_stale_data() {
 
 fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &str) {
     let leader = lan.leader();
-    let others: Vec<u8> = (1..=3).filter(|id| *id != leader).collect();
-    let native = |id: u8| lan.nodes()[usize::from(id) - 1].native.clone();
-    let connect = |id: u8| {
-        let mut config = Config::new([native(id)]).timeout(Duration::from_millis(1_500));
+    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let connect = |id: u64| {
+        let mut config = lan.node(id).client_config().timeout(Duration::from_millis(1_500));
         config.connect_timeout = Duration::from_millis(500);
         Client::connect(config)
     };
     // This client connects before the partition and keeps using the old leader.
-    let mut old_client = poll_until(RECOVERY_TIMEOUT, || connect(leader).ok()).expect("a healthy cluster");
-    poll_until(RECOVERY_TIMEOUT, || old_client.put(marker_key.as_bytes(), b"before").ok()).expect("a healthy cluster");
+    let mut old_client = wait_for("a healthy cluster", || connect(leader).ok());
+    wait_for("a healthy cluster", || old_client.put(marker_key.as_bytes(), b"before").ok());
     match kind {
         PartitionKind::LeaderUnplugged => lan.unplug(leader),
         PartitionKind::LeaderIsolated => others.iter().for_each(|other| lan.partition(leader, *other)),
@@ -107,20 +98,18 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
             return;
         }
     }
-    writers.time_to_ack(RECOVERY_TIMEOUT);
+    writers.time_to_ack();
     if matches!(kind, PartitionKind::Bridge) {
         return; // Either side may lead, because the third node reaches both.
     }
-    let new_leader =
-        poll_until(RECOVERY_TIMEOUT, || lan.leader_among(&others)).expect("a leader among those who reach each other");
+    let new_leader = wait_for("a leader in the majority", || leader_of(others.iter().map(|id| lan.node(*id))));
     // Write through the new leader. If the old leader still serves a read, the result must include this write.
-    let mut new_client = poll_until(RECOVERY_TIMEOUT, || connect(new_leader).ok()).expect("the new leader");
-    poll_until(RECOVERY_TIMEOUT, || new_client.put(marker_key.as_bytes(), b"after").ok())
-        .expect("a majority reaches each other");
+    let mut new_client = wait_for("the new leader", || connect(new_leader.id).ok());
+    wait_for("a write in the majority", || new_client.put(marker_key.as_bytes(), b"after").ok());
     match old_client.get(marker_key.as_bytes()) {
         Ok(record) => {
             let value = record.map(|record| record.value);
-            assert_eq!(value.as_deref(), Some(&b"after"[..]), "the old leader answered from the past");
+            assert_eq!(value.as_deref(), Some(&b"after"[..]), "the old leader served a stale read");
         }
         Err(error) => println!("the old leader answered: {error}"),
     }
@@ -137,18 +126,17 @@ const HEAL_TIME_IDLE: Duration = Duration::from_secs(2);
 const HEAL_TIME_BUSY: Duration = Duration::from_secs(10);
 
 /// The time until each of these nodes reports ready and has acknowledged a write that was sent after the call.
-fn time_to_serve(lan: &Lan, ids: &[u8]) -> Duration {
+fn time_to_serve(lan: &Lan, ids: &[u64]) -> Duration {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
-        for node in lan.nodes().into_iter().filter(|node| ids.contains(&(node.id as u8))) {
+        for node in lan.nodes().into_iter().filter(|node| ids.contains(&node.id)) {
             scope.spawn(move || {
                 let write = || {
-                    let mut config = Config::new([node.native.clone()]).timeout(Duration::from_millis(500));
+                    let mut config = node.client_config().timeout(Duration::from_millis(500));
                     config.connect_timeout = Duration::from_millis(250);
                     Client::connect(config)?.put(format!("mark/{}", node.id).as_bytes(), b"whole again")
                 };
-                let served = poll_until(RECOVERY_TIMEOUT, || write().ok().filter(|_| node.is_ready()));
-                served.unwrap_or_else(|| panic!("node {} does not serve after {RECOVERY_TIMEOUT:?}", node.id));
+                wait_for(&format!("node {} to serve", node.id), || write().ok().filter(|_| node.is_ready()));
             });
         }
     });
@@ -158,14 +146,12 @@ fn time_to_serve(lan: &Lan, ids: &[u8]) -> Duration {
 /// Regression: TCP's exponential backoff delayed the healed link between the two remaining nodes, so they accepted no writes for
 /// up to 49 s.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn a_healed_link_is_usable_promptly() {
-    let Some(mut lan) = Lan::start("healed") else {
-        return println!("skipped: network namespaces take root and `ip`");
-    };
-    let servers = lan.nodes().into_iter().map(|node| node.native).collect();
-    let writers = WriterPool::paced(servers, 2, 1, Duration::from_millis(20));
+    let mut lan = Lan::start();
+    let writers = WriterPool::paced(&lan.nodes(), 2, 1, Duration::from_millis(20));
     let leader = lan.leader();
-    let others: Vec<u8> = (1..=3).filter(|id| *id != leader).collect();
+    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let isolated = others[0];
     lan.set_step("a follower is cut off from the others for a minute");
     lan.partition(isolated, leader);
@@ -187,11 +173,11 @@ struct Partition {
     duration: Duration,
 }
 
-const LINKS: [(u8, u8); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
+const LINKS: [(u64, u64); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 
 /// Run by `scripts/soak partitions`. Several clusters run concurrently, each under a light load whose writes are verified.
 #[test]
-#[ignore = "takes a quarter of an hour"]
+#[ignore = "manual: scripts/soak partitions"]
 fn partitions_of_every_shape_and_length_heal() {
     let (rounds, seed) = (env_or("QUORATE_ROUNDS", 200), env_or("QUORATE_SEED", 1));
     let clusters = env_or("QUORATE_CLUSTERS", 12);
@@ -212,13 +198,10 @@ fn partitions_of_every_shape_and_length_heal() {
     let (remaining, heal_times) = (Mutex::new(remaining), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..clusters.min(rounds) {
-            let Some(mut lan) = Lan::start("soak") else {
-                return println!("skipped: network namespaces take root and `ip`");
-            };
+            let mut lan = Lan::start();
             let (remaining, heal_times, seed) = (&remaining, &heal_times, rng.next_u64());
             scope.spawn(move || {
-                let servers = lan.nodes().into_iter().map(|node| node.native).collect();
-                let writers = WriterPool::paced(servers, 2, seed, Duration::from_millis(50));
+                let writers = WriterPool::paced(&lan.nodes(), 2, seed, Duration::from_millis(50));
                 loop {
                     let Some(partition) = remaining.lock().unwrap().pop() else { break };
                     lan.set_step(format!("{partition:?}"));
@@ -232,7 +215,7 @@ fn partitions_of_every_shape_and_length_heal() {
                     writers.check();
                     std::thread::sleep(Duration::from_secs(1));
                 }
-                lan.set_step("comparing nodes and books after the last round");
+                lan.set_step("auditing the acknowledged writes");
                 audit(&lan.nodes(), &writers.finish());
             });
         }

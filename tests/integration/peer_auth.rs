@@ -1,8 +1,5 @@
 //! Tests of authentication on the peer port, where a removed node still knows the cluster secret.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,15 +8,11 @@ use quorate_base::{Membership, NodeId};
 use quorate_pipeline::peer::{DirKey, MemberList, PeerQuery, Secrets};
 use quorate_runtime::{QueryTarget, query_peer};
 use serde_json::Value;
-use support::cluster::{self, Cluster};
-use support::poll_until;
-use support::zk_client::ZkClient;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use testkit::zk::ZkClient;
+use testkit::{Cluster, TIMEOUT, poll_until, wait_until};
 
 fn members_of(cluster: &Cluster, id: u64) -> Vec<Value> {
-    let status = cluster.node(id).status().unwrap_or_default();
-    status["members"].as_array().cloned().unwrap_or_default()
+    cluster.node(id).status()["members"].as_array().cloned().unwrap_or_default()
 }
 
 /// Waits until the configuration records the keys of `count` members.
@@ -28,13 +21,7 @@ fn await_keys(cluster: &Cluster, count: usize) {
         let members = members_of(cluster, id);
         members.len() == count && members.iter().all(|member| member["key"].is_string())
     };
-    poll_until(TIMEOUT, || [1, 2].into_iter().all(has_keys).then_some(())).expect("keys are recorded");
-}
-
-fn peer_address(cluster: &Cluster, id: u64) -> std::net::SocketAddr {
-    let members = members_of(cluster, 1);
-    let member = members.iter().find(|member| member["id"] == id).expect("a member");
-    member["address"].as_str().unwrap().parse().unwrap()
+    wait_until("the keys are recorded", || [1, 2].into_iter().all(has_keys));
 }
 
 fn dir_key(data: &Path) -> DirKey {
@@ -47,11 +34,11 @@ fn secrets(cluster: &Cluster) -> Secrets {
 
 #[test]
 fn a_removed_member_cannot_remove_others() {
-    let mut cluster = Cluster::start("trust");
+    let mut cluster = Cluster::start();
     await_keys(&cluster, 3);
     cluster.transfer_to(1);
-    poll_until(TIMEOUT, || (cluster.leader() == 1).then_some(())).expect("node 1 leads");
-    let (addr, secrets) = (peer_address(&cluster, 1), secrets(&cluster));
+    wait_until("node 1 leads", || cluster.leader() == 1);
+    let (addr, secrets) = (cluster.node(1).address("peer"), secrets(&cluster));
     let query_as = |data: &Path, page: &str| -> Value {
         let key = dir_key(data);
         let target = QueryTarget {
@@ -66,10 +53,10 @@ fn a_removed_member_cannot_remove_others() {
         serde_json::from_slice(&response).unwrap()
     };
     cluster.set_step("removing node 3");
-    let removed_dir = cluster.data_dir(3);
+    let removed_dir = cluster.node(3).data;
     assert_eq!(query_as(&removed_dir, "node")["status"]["node"], 1, "it is a member still");
-    let removed = cluster::request(cluster.node(1).admin, "DELETE", "/member/3");
-    assert!(removed.starts_with("HTTP/1.1 200 "), "{removed}");
+    let response = cluster.node(1).admin("DELETE /member/3").unwrap();
+    assert_eq!(response.status, 200, "{}", response.text());
 
     cluster.set_step("asking as node 3");
     for page in ["order DELETE /member/2", "node"] {
@@ -77,13 +64,13 @@ fn a_removed_member_cannot_remove_others() {
         assert!(rejected["error"].as_str().is_some_and(|error| error.contains("only members")), "{rejected}");
     }
     assert_eq!(members_of(&cluster, 1).len(), 2);
-    let log = cluster.log_of(1);
+    let log = cluster.node(1).log();
     assert!(log.contains("result=denied reason=\"the configuration does not record its key\""), "{log}");
 
     cluster.set_step("asking as node 2");
-    let response = query_as(&cluster.data_dir(2), "order POST /snapshot");
+    let response = query_as(&cluster.node(2).data, "order POST /snapshot");
     assert_eq!(response["code"], 200, "{response}");
-    let log = cluster.log_of(1);
+    let log = cluster.node(1).log();
     assert!(log.contains("user=\"node 2\"") && log.contains("action=\"POST /snapshot\" result=done"), "{log}");
 }
 
@@ -91,14 +78,14 @@ fn a_removed_member_cannot_remove_others() {
 /// node reloads it independently.
 #[test]
 fn the_secret_is_replaced_and_no_client_notices() {
-    let mut cluster = Cluster::start("secret");
+    let mut cluster = Cluster::start();
     await_keys(&cluster, 3);
     let file = cluster.dir.join("peer.secret");
     let old = std::fs::read_to_string(&file).unwrap().trim().to_owned();
     let new = "f".repeat(64);
     let query_with = |secret: &str| {
         let secrets = Secrets::new(secret.as_bytes(), false).unwrap();
-        let addr = peer_address(&cluster, 2);
+        let addr = cluster.node(2).address("peer");
         let target = QueryTarget {
             address: addr,
             host: "127.0.0.1",
@@ -113,7 +100,7 @@ fn the_secret_is_replaced_and_no_client_notices() {
     assert_eq!((query_with(&old), query_with(&new)), (Some(3), None));
 
     let (stop, writes) = (AtomicBool::new(false), AtomicU64::new(0));
-    let zk_addresses: Vec<_> = (1..=3).map(|id| zk_address(&cluster, id)).collect();
+    let zk_addresses: Vec<_> = (1..=3).map(|id| cluster.node(id).address("zk")).collect();
     std::thread::scope(|scope| {
         for (id, address) in zk_addresses.iter().enumerate() {
             let (stop, writes) = (&stop, &writes);
@@ -133,11 +120,11 @@ fn the_secret_is_replaced_and_no_client_notices() {
         let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
         for (index, text) in steps.iter().enumerate() {
             std::fs::write(&file, text).unwrap();
-            let has_reloaded = |id| cluster.log_of(id).matches("secret(s) between members").count() > index;
+            let has_reloaded = |id| cluster.node(id).log().matches("secret(s) between members").count() > index;
             let reloaded = poll_until(TIMEOUT, || (1..=3).all(has_reloaded).then_some(()));
             if reloaded.is_none() {
                 stop.store(true, Ordering::Relaxed);
-                panic!("step {index} is not read: {}", cluster.log_of(1));
+                panic!("step {index} is not read: {}", cluster.node(1).log());
             }
         }
         let before = writes.load(Ordering::Relaxed);
@@ -152,11 +139,4 @@ fn the_secret_is_replaced_and_no_client_notices() {
     cluster.kill(&[3]);
     cluster.restart(3);
     cluster.await_ready(&[3]);
-}
-
-/// A node's ZooKeeper address, from the configuration that `quorate dev` wrote.
-fn zk_address(cluster: &Cluster, id: u64) -> std::net::SocketAddr {
-    let text = std::fs::read_to_string(cluster.dir.join(format!("node-{id}.toml"))).unwrap();
-    let line = text.lines().find_map(|line| line.strip_prefix("zk = ")).expect("a ZooKeeper door");
-    line.trim_matches('"').parse().unwrap()
 }

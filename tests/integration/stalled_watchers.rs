@@ -1,20 +1,18 @@
-//! Measures what hundreds of stalled watchers, which never read their events, cost their node and the other clients. Covers the
-//! native and ZooKeeper doors.
+//! Hundreds of watchers that never read their events must not exhaust the memory of a node or cause an election.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
+use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Config, Op, Pipe, Put};
+use quorate_client::{Client, Op, Pipe, Put};
 use quorate_doors::native::wire::{self, Hello, RequestKind};
 use quorate_realms::kv::ops::HistoryQuery;
-use support::cluster::{Cluster, Node};
-use support::env_or;
+use quorate_realms::tree::acl::OPEN;
+use quorate_realms::tree::ops::op;
+use testkit::zk::{self, ZkClient};
+use testkit::{Cluster, Node, TIMEOUT, quorate};
 
 /// The limit for a node's memory growth after the stalled watchers connect.
 const GROWTH_MAX_MIB: u64 = 256;
@@ -23,120 +21,72 @@ const GROWTH_MAX_MIB: u64 = 256;
 const KEYS: u64 = 1000;
 const EVENT_BYTES: usize = 1 << 10;
 
-/// How to connect a stalled watcher and how to generate its events, for one protocol.
-struct Scenario {
-    name: &'static str,
-    connect_watcher: fn(&Node) -> TcpStream,
-    generate_load: fn(&Node, &Shared),
-}
+const WATCHERS: usize = 500;
+const WRITES_PER_SECOND: f64 = 2000.0;
+const DURATION: Duration = Duration::from_secs(15);
 
+/// The schedule of the writes, which all writers share.
 struct Shared {
     stop: AtomicBool,
     /// Writes so far.
     written: AtomicU64,
     started_at: Instant,
-    rate: u64,
 }
 
 impl Shared {
-    /// Waits until the next write is due. Returns false when the test is stopping.
-    fn await_next_write(&self) -> bool {
+    /// Waits until the next write is due, and returns the number of its key. Returns `None` when the test is stopping.
+    fn await_next_write(&self) -> Option<u64> {
         let number = self.written.fetch_add(1, Ordering::SeqCst);
-        let due_at = Duration::from_secs_f64(number as f64 / self.rate as f64);
+        let due_at = Duration::from_secs_f64(number as f64 / WRITES_PER_SECOND);
         std::thread::sleep(due_at.saturating_sub(self.started_at.elapsed()));
-        !self.stop.load(Ordering::SeqCst)
+        (!self.stop.load(Ordering::SeqCst)).then_some(number % KEYS)
     }
 }
 
 #[test]
+#[ignore = "slow: writes for 15 seconds"]
 fn native_watchers_that_never_read_cost_little() {
-    run(&Scenario { name: "native", connect_watcher: native_watcher, generate_load: native_load });
+    run(native_watcher, native_load);
 }
 
 #[test]
+#[ignore = "slow: writes for 15 seconds"]
 fn zookeeper_watchers_that_never_read_cost_little() {
-    run(&Scenario { name: "zookeeper", connect_watcher: zookeeper_watcher, generate_load: zookeeper_load });
+    run(zookeeper_watcher, zookeeper_load);
 }
 
-fn run(scenario: &Scenario) {
-    let (count, seconds) = (env_or("QUORATE_DEAF", 500), env_or("QUORATE_SECONDS", 15));
-    let rate = env_or("QUORATE_RATE", 2000);
-    let mut cluster = Cluster::start_with(&format!("deaf-{}", scenario.name), &["--memory", "512M"]);
-    let leader = cluster.node(cluster.leader());
-    let baseline = latencies(&leader, Duration::from_secs(3));
-    let epochs = epochs(&cluster);
-    let before: Vec<u64> = cluster.nodes().iter().map(resident_mib).collect();
+fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Shared)) {
+    let cluster = Cluster::start_with(quorate(&[]), &["--memory", "512M"]);
+    let (nodes, leader) = (cluster.nodes(), cluster.node(cluster.leader()));
+    let epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
+    let epochs_before = epochs();
+    let resident_before: Vec<u64> = nodes.iter().map(|node| node.memory_kib("VmRSS")).collect();
 
-    cluster.set_step("watching without reading");
-    let watchers: Vec<TcpStream> = (0..count).map(|_| (scenario.connect_watcher)(&leader)).collect();
-    let shared =
-        Arc::new(Shared { stop: AtomicBool::new(false), written: AtomicU64::new(0), started_at: Instant::now(), rate });
-    let mut peak = before.clone();
-    let under_load = std::thread::scope(|scope| {
+    let _watchers: Vec<W> = (0..WATCHERS).map(|_| connect_watcher(&leader)).collect();
+    let mut client = Client::connect(leader.client_config().timeout(Duration::from_secs(30))).unwrap();
+    let shared = Shared { stop: AtomicBool::new(false), written: AtomicU64::new(0), started_at: Instant::now() };
+    let result = std::thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| (scenario.generate_load)(&leader, &shared));
+            scope.spawn(|| generate_load(&leader, &shared));
         }
-        let measurement = scope.spawn(|| latencies(&leader, Duration::from_secs(seconds)));
-        while !measurement.is_finished() {
-            let current = cluster.nodes().into_iter().map(|node| resident_mib(&node));
-            peak.iter_mut().zip(current).for_each(|(peak, current)| *peak = current.max(*peak));
-            std::thread::sleep(Duration::from_millis(50));
+        let mut result = Ok(None);
+        while result.is_ok() && shared.started_at.elapsed() < DURATION {
+            result = client.put(b"good", b"client").and_then(|_| client.get(b"good"));
+            std::thread::sleep(Duration::from_millis(3));
         }
         shared.stop.store(true, Ordering::SeqCst);
-        measurement.join().unwrap()
+        result
     });
-    drop(watchers);
-    let growth: Vec<u64> = peak.iter().zip(&before).map(|(peak, before)| peak - before).collect();
-    let after = self::epochs(&cluster);
-    println!(
-        "{count} deaf at the {} door, {} writes of {EVENT_BYTES} bytes in {seconds} s: MiB more {growth:?}, epochs {epochs:?} to \
-         {after:?}, good client p50 {:?} p99 {:?} max {:?}, before p50 {:?} p99 {:?} max {:?}; {}",
-        scenario.name,
-        shared.written.load(Ordering::SeqCst),
-        under_load.0,
-        under_load.1,
-        under_load.2,
-        baseline.0,
-        baseline.1,
-        baseline.2,
-        disconnect_metrics(&leader),
-    );
-    assert_eq!(epochs, after, "an election");
-    assert!(growth.iter().all(|growth| *growth < GROWTH_MAX_MIB), "{growth:?} MiB more than before");
-}
-
-/// The node's metrics for forced disconnects and long turns.
-fn disconnect_metrics(node: &Node) -> String {
-    let page = support::cluster::get(node.admin, "/metrics");
-    let is_relevant = |line: &&str| !line.starts_with('#') && (line.contains("_cut_") || line.contains("_longest"));
-    page.lines().filter(is_relevant).collect::<Vec<_>>().join(", ")
-}
-
-fn epochs(cluster: &Cluster) -> Vec<Option<u64>> {
-    cluster.nodes().iter().map(|node| node.status()?["epoch"].as_u64()).collect()
-}
-
-fn resident_mib(node: &Node) -> u64 {
-    node.memory_kib("VmRSS") >> 10
-}
-
-/// The median, 99th percentile and maximum latency of a client that periodically writes and reads a key.
-fn latencies(node: &Node, duration: Duration) -> (Duration, Duration, Duration) {
-    let config = Config::new([node.native.clone()]).timeout(Duration::from_secs(30));
-    let (mut client, start, mut samples) = (Client::connect(config).unwrap(), Instant::now(), Vec::new());
-    while start.elapsed() < duration {
-        let sent_at = Instant::now();
-        client.put(b"good", b"client").unwrap();
-        client.get(b"good").unwrap();
-        samples.push(sent_at.elapsed());
-        std::thread::sleep(Duration::from_millis(3));
+    result.expect("a well-behaved client is served");
+    assert_eq!(epochs_before, epochs(), "the cluster held an election");
+    for (node, before) in nodes.iter().zip(resident_before) {
+        let growth = (node.memory_kib("VmHWM") - before) >> 10;
+        assert!(growth < GROWTH_MAX_MIB, "node {} has grown by {growth} MiB", node.id);
     }
-    samples.sort();
-    (samples[samples.len() / 2], samples[samples.len() * 99 / 100], samples[samples.len() - 1])
 }
 
 fn native_watcher(node: &Node) -> TcpStream {
-    let mut stream = TcpStream::connect(&node.native).unwrap();
+    let mut stream = TcpStream::connect(node.address("native")).unwrap();
     let mut out = Vec::new();
     wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &Hello::default().encode());
     let watch = HistoryQuery { key: b"big/".to_vec(), end: b"big0".to_vec(), ..HistoryQuery::default() };
@@ -147,10 +97,10 @@ fn native_watcher(node: &Node) -> TcpStream {
 }
 
 fn native_load(node: &Node, shared: &Shared) {
-    let mut pipe = Pipe::connect(Config::new([node.native.clone()]).timeout(Duration::from_secs(30))).unwrap();
-    let mut in_flight = std::collections::VecDeque::new();
-    while shared.await_next_write() {
-        let key = format!("big/{:04}", shared.written.load(Ordering::SeqCst) % KEYS).into_bytes();
+    let mut pipe = Pipe::connect(node.client_config().timeout(TIMEOUT)).unwrap();
+    let mut in_flight = VecDeque::new();
+    while let Some(number) = shared.await_next_write() {
+        let key = format!("big/{number:04}").into_bytes();
         let put = Put { key, value: vec![b'x'; EVENT_BYTES], ..Put::default() };
         in_flight.extend(pipe.start_write(&[Op::Put(put)]));
         if in_flight.len() > 64 {
@@ -159,67 +109,25 @@ fn native_load(node: &Node, shared: &Shared) {
     }
 }
 
-/// Builds a ZooKeeper frame: a length prefix, followed by the Jute-encoded parts.
-fn zk_frame(parts: &[&[u8]]) -> Vec<u8> {
-    let body = parts.concat();
-    [&(body.len() as i32).to_be_bytes(), &body[..]].concat()
-}
-
-fn int(n: i32) -> [u8; 4] {
-    n.to_be_bytes()
-}
-
-fn text(text: &[u8]) -> Vec<u8> {
-    [&int(text.len() as i32), text].concat()
-}
-
-/// Opens a session with a timeout of 40 seconds.
-fn connect_zookeeper(node: &Node) -> TcpStream {
-    let native_addr = node.native.parse::<std::net::SocketAddr>().unwrap();
-    let port = native_addr.port() - 7411 + 2181;
-    let mut stream = TcpStream::connect((native_addr.ip(), port)).unwrap();
-    let hello = zk_frame(&[&int(0), &[0; 8], &int(40_000), &[0; 8], &text(&[0; 16]), &[0]]);
-    stream.write_all(&hello).unwrap();
-    read_response(&mut stream);
-    stream
-}
-
-fn read_response(stream: &mut TcpStream) -> Vec<u8> {
-    let mut length = [0; 4];
-    stream.read_exact(&mut length).unwrap();
-    let mut body = vec![0; i32::from_be_bytes(length) as usize];
-    stream.read_exact(&mut body).unwrap();
-    body
-}
-
-/// Returns a path of `EVENT_BYTES`. A ZooKeeper event has no value, so only its path can make it large.
-fn long_path(number: u64) -> Vec<u8> {
-    let mut path = format!("/{:04}", number % KEYS).into_bytes();
-    path.resize(EVENT_BYTES, b'x');
-    path
-}
-
-fn zookeeper_watcher(node: &Node) -> TcpStream {
-    let mut stream = connect_zookeeper(node);
-    // addWatch on the root, persistent and recursive.
-    stream.write_all(&zk_frame(&[&int(1), &int(106), &text(b"/"), &int(1)])).unwrap();
-    read_response(&mut stream);
-    stream
+fn zookeeper_watcher(node: &Node) -> ZkClient {
+    const PERSISTENT_RECURSIVE: i32 = 1;
+    let mut client = ZkClient::connect(node.address("zk")).unwrap();
+    client.call(op::ADD_WATCH, &zk::record("/", &PERSISTENT_RECURSIVE.to_be_bytes())).unwrap();
+    client
 }
 
 fn zookeeper_load(node: &Node, shared: &Shared) {
-    let mut stream = connect_zookeeper(node);
-    let open_acl = [&int(1)[..], &int(31), &text(b"world"), &text(b"anyone")].concat();
+    let mut client = ZkClient::connect(node.address("zk")).unwrap();
     let mut in_flight = 0;
-    while shared.await_next_write() {
-        let path = text(&long_path(shared.written.load(Ordering::SeqCst)));
+    while let Some(number) = shared.await_next_write() {
+        // A ZooKeeper event has no value, so only its path can make it large.
+        let path = format!("/{number:0EVENT_BYTES$}");
         // Send both requests, so that an event fires in any case. If the znode exists, `create` fails, but `setData` succeeds.
-        let create = zk_frame(&[&int(1), &int(1), &path, &text(b"x"), &open_acl, &int(0)]);
-        let set = zk_frame(&[&int(1), &int(5), &path, &text(b"x"), &int(-1)]);
-        stream.write_all(&[create, set].concat()).unwrap();
+        client.send(op::CREATE, &zk::create_record(&path, "x", OPEN)).unwrap();
+        client.send(op::SET_DATA, &zk::set_record(&path, "x")).unwrap();
         in_flight += 2;
         while in_flight > 64 {
-            read_response(&mut stream);
+            client.receive().unwrap();
             in_flight -= 1;
         }
     }

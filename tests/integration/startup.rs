@@ -1,181 +1,116 @@
 //! Tests of startup errors caused by the environment. Each error must state what is missing, where, and how to fix it.
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::net::TcpListener;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
-use support::cluster::QUORATE;
-use support::poll_until;
-use support::ports::free_port;
-use support::seccomp::forbid_io_uring;
+use rustix::process::{Resource, Rlimit, setrlimit};
+use testkit::seccomp::forbid_io_uring;
+use testkit::{Process, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for};
 
-/// The time limit for each wait, long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
+fn serve(data: &Path, extra_args: &[&str]) -> Command {
+    Server::new(data).command(&[&["serve"], extra_args].concat())
 }
 
-fn serve(program: &[&str], data: &Path, extra_args: &[&str]) -> Command {
-    let mut command = Command::new(program[0]);
-    command.args(&program[1..]).args([
-        "serve",
-        "--native",
-        &free_port().to_string(),
-        "--zk",
-        "off",
-        "--cores",
-        "1",
-        "--data",
-    ]);
-    command.arg(data).args(extra_args);
-    if !extra_args.contains(&"--admin") {
-        command.args(["--admin", &free_port().to_string()]);
-    }
-    command.stdin(Stdio::null());
-    command
-}
-
-/// Returns the error output of a command that must fail soon, with exit status 1.
-fn expect_failure(command: &mut Command) -> String {
-    expect_exit(1, command)
-}
-
+/// Returns the error output of a command that must exit soon with this status.
 fn expect_exit(status: i32, command: &mut Command) -> String {
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    if poll_until(TIMEOUT, || child.try_wait().unwrap()).is_none() {
-        child.kill().unwrap();
-        child.wait().unwrap();
-        panic!("{command:?} has not given up");
-    }
-    let output = child.wait_with_output().unwrap();
+    let output = run(command);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(status), "{command:?}: {stderr}");
     assert!(!stderr.contains("panicked"), "{stderr}");
     stderr
 }
 
-fn assert_contains(stderr: &str, fragments: &[&str]) {
-    fragments.iter().for_each(|fragment| assert!(stderr.contains(fragment), "no {fragment:?} in: {stderr}"));
-}
-
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn a_port_or_directory_in_use_is_reported() {
     let tmp = temp_dir();
-    let data = tmp.path().join("data");
+    let data = tmp.join("data");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    let stderr = expect_failure(&mut serve(&[QUORATE], &data, &["--admin", &addr]));
-    assert_contains(&stderr, &[&addr, "admin door is taken", "ss -lntup", "--admin"]);
+    let addr = listener.local_addr().unwrap();
+    let stderr = expect_exit(1, &mut Server::new(&data).listen_at("admin", addr).command(&["serve"]));
+    assert_contains(&stderr, &[&addr.to_string(), "admin door is taken", "ss -lntup", "--admin"]);
 
-    let output = Command::new(QUORATE).args(["format", "--data"]).arg(&data).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let admin = free_port().to_string();
-    let first = &mut serve(&[QUORATE], &data, &["--admin", &admin]);
-    let server = ChildGuard(first.stderr(Stdio::null()).spawn().unwrap());
-    // Wait until the server listens, which shows that it has locked the directory.
-    poll_until(TIMEOUT, || std::net::TcpStream::connect(&admin).ok()).expect("a door that listens");
-    let stderr = expect_failure(&mut serve(&[QUORATE], &data, &[]));
-    let pid = server.0.id().to_string();
-    assert_contains(&stderr, &["in use by process", &pid, "--data"]);
+    let mut server = Server::new(&data);
+    run_ok(&mut server.command(&["format"]));
+    server.start();
+    let stderr = expect_exit(1, &mut serve(&data, &[]));
+    assert_contains(&stderr, &["in use by process", &server.pid.to_string(), "--data"]);
     drop(server);
 
-    let file = tmp.path().join("file");
+    let file = tmp.join("file");
     std::fs::write(&file, "no directory").unwrap();
-    assert_contains(&expect_failure(&mut serve(&[QUORATE], &file, &[])), &["file", "--data"]);
-    let missing = tmp.path().join("missing.toml");
-    let stderr = expect_exit(2, &mut serve(&[QUORATE], &data, &["--config", missing.to_str().unwrap()]));
+    assert_contains(&expect_exit(1, &mut serve(&file, &[])), &["file", "--data"]);
+    let stderr = expect_exit(2, &mut serve(&data, &["--config", path_str(&tmp.join("missing.toml"))]));
     assert_contains(&stderr, &["missing.toml", "--config"]);
-}
-
-fn format(data: &Path, args: &[&str]) {
-    let output = Command::new(QUORATE).args(["format", "--data"]).arg(data).args(args).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
 fn an_invalid_configuration_exits_with_status_2() {
     let tmp = temp_dir();
-    let data = tmp.path().join("data");
-    assert_contains(&expect_exit(2, &mut serve(&[QUORATE], &data, &["--node", "0"])), &["not a valid id"]);
-    assert_contains(&expect_exit(2, &mut serve(&[QUORATE], &data, &[])), &["quorate format"]);
-    format(&data, &[]);
-    assert_contains(&expect_exit(2, &mut serve(&[QUORATE], &data, &["--node", "2"])), &["belongs to node 1"]);
-    expect_exit(2, Command::new(QUORATE).args(["etcd", "--heartbeat-interval=often"]));
-    expect_exit(2, Command::new(QUORATE).args(["consul", "agent", "-server", "-config-file=missing.hcl"]));
+    let data = tmp.join("data");
+    assert_contains(&expect_exit(2, &mut serve(&data, &["--node", "0"])), &["not a valid id"]);
+    assert_contains(&expect_exit(2, &mut serve(&data, &[])), &["quorate format"]);
+    run_ok(quorate(&["format", "--data"]).arg(&data));
+    assert_contains(&expect_exit(2, &mut serve(&data, &["--node", "2"])), &["belongs to node 1"]);
+    expect_exit(2, &mut quorate(&["etcd", "--heartbeat-interval=often"]));
+    expect_exit(2, &mut quorate(&["consul", "agent", "-server", "-config-file=missing.hcl"]));
 }
 
 #[test]
 fn damaged_data_exits_with_status_3() {
     let tmp = temp_dir();
-    let data = tmp.path().join("data");
-    format(&data, &[]);
+    let data = tmp.join("data");
+    run_ok(quorate(&["format", "--data"]).arg(&data));
     // Damage every copy of the superblock.
     let mut superblock = std::fs::read(data.join("super")).unwrap();
     superblock.iter_mut().skip(100).step_by(512).for_each(|byte| *byte ^= 0xff);
     std::fs::write(data.join("super"), superblock).unwrap();
-    assert_contains(&expect_exit(3, &mut serve(&[QUORATE], &data, &[])), &["damaged"]);
-    expect_exit(3, Command::new(QUORATE).args(["etcd", "--data-dir"]).arg(&data));
+    assert_contains(&expect_exit(3, &mut serve(&data, &[])), &["damaged"]);
+    expect_exit(3, quorate(&["etcd", "--data-dir"]).arg(&data));
 }
 
 #[test]
 fn a_removed_member_exits_with_status_4() {
     let tmp = temp_dir();
-    let members = format!("1={},2={}", free_port(), free_port());
-    let [(_first, first_admin), (mut second, second_admin)] = ["1", "2"].map(|node| {
-        let (data, admin, cluster) = (tmp.path().join(node), free_port().to_string(), "1".repeat(32));
-        let args = ["--node", node, "--members", &members, "--cluster", &cluster, "--admin", &admin];
-        format(&data, &args);
-        let child = serve(&[QUORATE], &data, &args).arg("--exit-on-removal").stderr(Stdio::null()).spawn().unwrap();
-        (ChildGuard(child), admin)
+    let mut servers = Server::cluster(tmp.path(), 2);
+    servers[0].spawn();
+    run_ok(&mut servers[1].command(&["format"]));
+    let mut second = Process::spawn_logged(&mut servers[1].command(&["serve", "--exit-on-removal"]), &tmp.join("log"));
+    let admins = format!("{},{}", servers[0].address("admin"), servers[1].address("admin"));
+    let status = wait_for("the removed node to exit", || {
+        run(&mut quorate(&["member", "remove", "2", "--admin", &admins]));
+        second.exit_status()
     });
-    let admins = format!("{first_admin},{second_admin}");
-    let status = poll_until(TIMEOUT, || {
-        Command::new(QUORATE).args(["member", "remove", "2", "--admin", &admins]).output().unwrap();
-        second.0.try_wait().unwrap()
-    });
-    assert_eq!(status.expect("the removed node still runs").code(), Some(4));
+    assert_eq!(status.code(), Some(4));
 }
 
 #[test]
 fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     let tmp = temp_dir();
-    let limits = ["prlimit", "--memlock=65536:65536", QUORATE];
-    let stderr = expect_failure(&mut serve(&limits, &tmp.path().join("data"), &["--runtime", "io_uring"]));
-    assert_contains(&stderr, &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
+    let mut command = serve(&tmp.join("data"), &["--runtime", "io_uring"]);
+    let limit = Some(64 << 10);
+    // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
+    unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Memlock, Rlimit { current: limit, maximum: limit })?)) };
+    assert_contains(&expect_exit(1, &mut command), &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
 }
 
 #[test]
 fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
     let tmp = temp_dir();
-    let mut command = serve(&[QUORATE], &tmp.path().join("data"), &["--runtime", "io_uring"]);
-    let stderr = expect_failure(forbid_io_uring(&mut command));
+    let mut command = serve(&tmp.join("data"), &["--runtime", "io_uring"]);
+    let stderr = expect_exit(1, forbid_io_uring(&mut command));
     assert_contains(&stderr, &["io_uring is filtered", "seccomp", "io_uring_setup"]);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_system_without_direct_writes_is_reported() {
     let tmp = temp_dir();
-    let mount_point = tmp.path().join("ramfs");
+    let mount_point = tmp.join("ramfs");
     std::fs::create_dir(&mount_point).unwrap();
-    let mounted = Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point).stderr(Stdio::null()).status();
-    if !mounted.is_ok_and(|status| status.success()) {
-        return println!("skipped: mounting takes root");
-    }
-    let stderr = std::panic::catch_unwind(|| expect_exit(2, &mut serve(&[QUORATE], &mount_point.join("data"), &[])));
-    assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
+    run_ok(Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point));
+    let stderr = std::panic::catch_unwind(|| expect_exit(2, &mut serve(&mount_point.join("data"), &[])));
+    run_ok(Command::new("umount").arg(&mount_point));
     assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
 }

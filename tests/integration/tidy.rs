@@ -74,7 +74,7 @@ fn simulated_code_is_deterministic() {
             let code = line.split("//").next().unwrap();
             for call in NONDETERMINISTIC_APIS.iter().filter(|call| code.contains(**call)) {
                 violations
-                    .push(format!("src/{file}:{}: `{call}` belongs into `runtime`, `client` or `tools`", number + 1));
+                    .push(format!("src/{file}:{}: `{call}` belongs in `runtime`, `client` or `tools`", number + 1));
             }
         }
     }
@@ -85,7 +85,7 @@ fn simulated_code_is_deterministic() {
 fn files_have_at_most_600_lines() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::new();
-    for dir in ["src", "bench/src", "loadgen/src", "tests"] {
+    for dir in ["src", "bench/src", "loadgen", "tests"] {
         if root.join(dir).exists() {
             collect_sources(&root.join(dir), &mut paths);
         }

@@ -1,89 +1,46 @@
 //! Tests doors, peers and tools with TLS and real certificates: which clients are accepted, which are rejected, and with which
 //! errors.
 
-#[path = "tls/closed.rs"]
-mod closed;
-#[path = "tls/memory.rs"]
+mod close_notify;
 mod memory;
-#[path = "tls/renewed.rs"]
-mod renewed;
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
+mod reload;
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId};
-use quorate_client::{Client, Config, Op, Pipe, Put, Tls};
+use quorate_client::{Client, Op, Pipe, Put, Tls};
+use quorate_realms::tree::ops::op;
 use quorate_replica::{Hello, PeerState};
-use quorate_tls::{self as tls, Socket};
-use support::cluster::QUORATE;
-use support::pki::{Authority, Credentials};
-use support::poll_until;
-use support::ports::free_port;
+use quorate_tls::Socket;
+use testkit::certificates::{Authority, Credentials};
+use testkit::zk::{self, ZkClient};
+use testkit::{Node, Server, TIMEOUT, assert_contains, http, path_str, quorate, run, run_failing, temp_dir, wait_for};
 
-/// The time limit for each wait, long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-struct Server {
-    child: Child,
-    log: PathBuf,
+/// Configures a single node with a certificate from `authority`, and returns that certificate too.
+fn new_server(dir: &Path, authority: &Authority) -> (Server, Credentials) {
+    let (mut server, credentials) = (Server::new(&dir.join("data")), authority.issue_node("server", 1));
+    server.set_tls(&credentials, &authority.ca);
+    (server, credentials)
 }
 
-impl Server {
-    fn start(dir: &Path, args: &[String]) -> Server {
-        // Formatting fails harmlessly if the directory already exists.
-        let _ = Command::new(QUORATE).arg("format").args(args).output();
-        let log = dir.join(format!("{}.log", free_port().port()));
-        let out = std::fs::File::create(&log).unwrap();
-        let mut command = Command::new(QUORATE);
-        let child = command.arg("serve").args(args).stdout(Stdio::null()).stderr(out).spawn().unwrap();
-        Server { child, log }
+/// Configures three members with certificates from `authority`, and returns the certificates too.
+fn new_cluster(dir: &Path, authority: &Authority) -> (Vec<Server>, Vec<Credentials>) {
+    let mut servers = Server::cluster(dir, 3);
+    let credentials: Vec<Credentials> = (1..=3).map(|id| authority.issue_node(&format!("n{id}"), id)).collect();
+    for (server, credentials) in servers.iter_mut().zip(&credentials) {
+        server.set_tls(credentials, &authority.ca);
     }
-
-    fn read_log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("{}", self.read_log());
-        }
-    }
-}
-
-fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
-}
-
-fn flags(pairs: &[(&str, &dyn std::fmt::Display)]) -> Vec<String> {
-    pairs.iter().flat_map(|(flag, value)| [format!("--{flag}"), value.to_string()]).collect()
-}
-
-fn tls_flags(credentials: &Credentials, ca: &Path) -> Vec<String> {
-    flags(&[
-        ("tls-cert", &credentials.cert.display()),
-        ("tls-key", &credentials.key.display()),
-        ("tls-ca", &ca.display()),
-    ])
-}
-
-fn quorate(args: &[String]) -> Output {
-    Command::new(QUORATE).args(args).stdin(Stdio::null()).output().unwrap()
+    (servers, credentials)
 }
 
 /// Connects a native client over TLS. Starts new attempts until `timeout` has passed, and lets each attempt finish.
-fn connect(native: SocketAddr, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> Result<Client, String> {
-    let identity = identity.map(|credentials| (&*credentials.cert, &*credentials.key));
-    let tls = Tls::load(ca, identity).map_err(|e| e.to_string())?;
-    let mut config = Config::new([native.to_string()]).tls(tls).timeout(timeout);
+fn connect(node: &Node, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> Result<Client, String> {
+    let tls = Tls::load(ca, identity.map(Credentials::paths)).map_err(|e| e.to_string())?;
+    let mut config = node.client_config().tls(tls).timeout(timeout);
     config.connect_timeout = TIMEOUT;
     let mut client = Client::connect(config).map_err(|e| e.to_string())?;
     // Send a request, because in TLS 1.3 a client learns only after the handshake that it was rejected.
@@ -91,107 +48,43 @@ fn connect(native: SocketAddr, ca: &Path, identity: Option<&Credentials>, timeou
     Ok(client)
 }
 
-/// Encodes a ZooKeeper handshake, followed by a `whoAmI` request.
-fn who_am_i() -> Vec<u8> {
-    let mut connect = vec![0, 0, 0, 45, 0, 0, 0, 0];
-    connect.extend([0; 8]); // The last zxid seen.
-    connect.extend(10_000i32.to_be_bytes());
-    connect.extend([0; 8]); // No session yet.
-    connect.extend(16i32.to_be_bytes());
-    connect.extend([0; 16]); // An empty password.
-    connect.push(0);
-    connect.extend(8i32.to_be_bytes());
-    connect.extend(1i32.to_be_bytes());
-    connect.extend(107i32.to_be_bytes());
-    connect
-}
-
-/// Opens a ZooKeeper session with this certificate.
-fn session(zk: SocketAddr, ca: &Path, credentials: &Credentials) -> Socket {
-    let stream = TcpStream::connect(zk).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let identity = Some((&*credentials.cert, &*credentials.key));
-    let mut socket = Socket::new(stream, "127.0.0.1", Some(&tls::client_config(ca, identity).unwrap())).unwrap();
-    let connect = who_am_i();
-    socket.write_all(&connect[..49]).unwrap();
-    read_frame(&mut socket);
-    socket
-}
-
-fn read_frame(socket: &mut Socket) -> Vec<u8> {
-    let mut length = [0; 4];
-    socket.read_exact(&mut length).unwrap();
-    let mut body = vec![0; u32::from_be_bytes(length) as usize];
-    socket.read_exact(&mut body).unwrap();
-    body
-}
-
-/// Sends a ZooKeeper request. Returns the reply's error code and body.
-fn zk_call(socket: &mut Socket, op: i32, record: &[u8]) -> (i32, Vec<u8>) {
-    let length = 8 + record.len() as i32;
-    let head = [length, 7, op].map(i32::to_be_bytes).concat();
-    socket.write_all(&[&head, record].concat()).unwrap();
-    let reply = read_frame(socket);
-    (i32::from_be_bytes(reply[12..16].try_into().unwrap()), reply[16..].to_vec())
-}
-
-fn string(text: &str) -> Vec<u8> {
-    [&(text.len() as i32).to_be_bytes(), text.as_bytes()].concat()
-}
-
 /// Checks that a znode whose ACL lists a certificate's subject denies access to all other clients.
-fn check_x509_acls(zk: SocketAddr, ca: &Path, ann: &Credentials, bob: &Credentials) {
-    let [create, get_data, get_acl] = [1, 4, 6];
-    let all_permissions = 31i32.to_be_bytes();
-    let create_record = |path: &str, scheme: &str, id: &str| {
-        let acl_count = 1i32.to_be_bytes();
-        [&string(path)[..], &string("data"), &acl_count, &all_permissions, &string(scheme), &string(id), &[0; 4]]
-            .concat()
+fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
+    let create = |client: &mut ZkClient, path: &str, scheme: &str, id: &str| {
+        client.call(op::CREATE, &zk::create_record(path, "data", &zk::acl(scheme, id))).unwrap().0
     };
-    let read_record = |path: &str| [&string(path)[..], &[0]].concat();
-    let (mut ann, mut bob) = (session(zk, ca, ann), session(zk, ca, bob));
-    assert_eq!(zk_call(&mut ann, create, &create_record("/hers", "x509", "CN=ann,O=acme")).0, 0);
-    assert_eq!(zk_call(&mut bob, create, &create_record("/his", "auth", "")).0, 0);
-    assert_eq!(zk_call(&mut ann, create, &create_record("/hers/too", "x509", "CN=bob,O=acme")).0, 0);
-    let read_codes = |socket: &mut Socket| {
-        ["/hers", "/his", "/hers/too"].map(|path| zk_call(socket, get_data, &read_record(path)).0)
+    assert_eq!(create(&mut ann, "/hers", "x509", "CN=ann,O=acme"), 0);
+    assert_eq!(create(&mut bob, "/his", "auth", ""), 0);
+    assert_eq!(create(&mut ann, "/hers/too", "x509", "CN=bob,O=acme"), 0);
+    let read_codes = |client: &mut ZkClient| {
+        ["/hers", "/his", "/hers/too"].map(|path| client.get(path, false).unwrap().err().unwrap_or(0))
     };
     assert_eq!(read_codes(&mut ann), [0, -102, -102]);
     assert_eq!(read_codes(&mut bob), [-102, 0, 0]);
-    assert_eq!(zk_call(&mut bob, create, &create_record("/hers/more", "world", "anyone")).0, -102);
-    let (err, list) = zk_call(&mut bob, get_acl, &string("/his"));
-    let expected = [&1i32.to_be_bytes()[..], &all_permissions, &string("x509"), &string("CN=bob,O=acme")].concat();
-    assert_eq!((err, &list[..expected.len()]), (0, &expected[..]), "of his ids only the proven one counts");
+    assert_eq!(create(&mut bob, "/hers/more", "world", "anyone"), -102);
+    let (error, list) = bob.call(op::GET_ACL, &zk::string("/his")).unwrap();
+    let expected = zk::acl("x509", "CN=bob,O=acme");
+    assert_eq!((error, &list[..expected.len()]), (0, &expected[..]), "only the authenticated id counts");
 }
 
 fn check_doors_with_tls(runtime: &str) {
     let tmp = temp_dir();
     let dir = tmp.path();
     let (trusted, untrusted) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
-    let server = trusted.issue("server", "/CN=server", "IP:127.0.0.1,DNS:node-1.quorate", 10);
-    let ann = trusted.issue("ann", "/O=acme/CN=ann", "DNS:ann.example", 10);
-    let expired = trusted.issue("late", "/CN=late", "DNS:late.example", -1);
-    let foreign_cert = untrusted.issue("stranger", "/CN=stranger", "IP:127.0.0.1", 10);
-    let (native, admin, zk) = (free_port(), free_port(), free_port());
-    let mut args = flags(&[
-        ("data", &dir.join("data").display()),
-        ("native", &native),
-        ("admin", &admin),
-        ("zk", &"off"),
-        ("zk-tls", &zk),
-        ("cores", &1),
-        ("runtime", &runtime),
-    ]);
-    args.extend(tls_flags(&server, &trusted.ca));
-    let node = Server::start(dir, &args);
+    let ann = trusted.issue("ann", "/O=acme/CN=ann", &["ann.example"], 10);
+    let expired = trusted.issue("late", "/CN=late", &["late.example"], -1);
+    let foreign_cert = untrusted.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
+    let (mut node, _) = new_server(dir, &trusted);
+    node.listen("zk-tls").set("runtime", runtime).spawn();
+    // The node closes this connection after its handshake timeout, which runs during the other checks.
+    let mut silent = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
 
     // An accepted client can send small, large and pipelined requests.
-    let mut client = connect(native, &trusted.ca, Some(&ann), TIMEOUT).expect("a good certificate");
+    let mut client = connect(&node, &trusted.ca, Some(&ann), TIMEOUT).expect("a good certificate");
     let large_value = vec![b'v'; 900_000];
     client.put(b"long", &large_value).unwrap();
     assert_eq!(client.get(b"long").unwrap().unwrap().value, large_value);
-    let identity = Some((&*ann.cert, &*ann.key));
-    let config = Config::new([native.to_string()]).tls(Tls::load(&trusted.ca, identity).unwrap());
+    let config = node.client_config().tls(Tls::load(&trusted.ca, Some(ann.paths())).unwrap());
     let mut pipe = Pipe::connect(config).unwrap();
     let request_ids: Vec<_> = (0..2_000)
         .map(|n| {
@@ -205,7 +98,7 @@ fn check_doors_with_tls(runtime: &str) {
     // A connection fails without TLS, or if either side does not accept the other's certificate.
     let expected_error = |rejection: Result<Client, String>| rejection.err().expect("the client must be refused");
     let rejection =
-        |ca: &Path, credentials| expected_error(connect(native, ca, credentials, Duration::from_millis(500)));
+        |ca: &Path, credentials| expected_error(connect(&node, ca, credentials, Duration::from_millis(500)));
     assert!(rejection(&untrusted.ca, Some(&ann)).contains("unknown CA"));
     for (label, credentials) in
         [("none", None), ("a stranger's", Some(&foreign_cert)), ("an expired one", Some(&expired))]
@@ -213,68 +106,47 @@ fn check_doors_with_tls(runtime: &str) {
         let error = rejection(&trusted.ca, credentials);
         assert!(!error.is_empty(), "{label}: {error}");
     }
-    let mut config = Config::new([native.to_string()]).timeout(Duration::from_secs(1));
+    let mut config = node.client_config().timeout(Duration::from_secs(1));
     config.connect_timeout = Duration::from_millis(500);
-    assert!(Client::connect(config).is_err(), "a client in the clear was let in");
+    assert!(Client::connect(config).is_err(), "a client without TLS was accepted");
     assert!(client.get(b"long").unwrap().is_some(), "an accepted client was disconnected");
 
     // The command-line tools also need a valid certificate and the right CA.
-    let status = |extra_args: Vec<String>| {
-        quorate(&[vec!["status".into(), "--admin".into(), admin.to_string()], extra_args].concat())
+    let status = |ca: Option<&Path>, identity: Option<&Credentials>| {
+        let mut command = quorate(&["status", "--admin", &node.address("admin").to_string()]);
+        command.args(ca.iter().flat_map(|ca| ["--tls-ca", path_str(ca)]));
+        command.args(identity.iter().flat_map(|id| ["--tls-cert", path_str(&id.cert), "--tls-key", path_str(&id.key)]));
+        command
     };
-    let status_output = status(tls_flags(&ann, &trusted.ca));
+    let output = run(&mut status(Some(&trusted.ca), Some(&ann)));
     // Exit status 3: the node's certificates expire within two weeks.
-    assert_eq!(status_output.status.code(), Some(3), "{}", String::from_utf8_lossy(&status_output.stderr));
-    for extra_args in [
-        vec![],
-        flags(&[("tls-ca", &trusted.ca.display())]),
-        tls_flags(&ann, &untrusted.ca),
-        tls_flags(&expired, &trusted.ca),
+    assert_eq!(output.status.code(), Some(3), "{}", String::from_utf8_lossy(&output.stderr));
+    for mut command in [
+        status(None, None),
+        status(Some(&trusted.ca), None),
+        status(Some(&untrusted.ca), Some(&ann)),
+        status(Some(&trusted.ca), Some(&expired)),
     ] {
-        let Output { status, stderr, .. } = status(extra_args.clone());
-        let output = String::from_utf8_lossy(&stderr);
-        let expected_error = output.contains("--tls-ca") || output.contains("--tls-cert");
-        assert!(!status.success() && expected_error, "{extra_args:?}: {output}");
+        let output = run_failing(&mut command);
+        assert!(output.contains("--tls-ca") || output.contains("--tls-cert"), "{command:?}: {output}");
     }
 
     // ZooKeeper's door: clients are identified by their certificates.
-    let mut openssl = Command::new("openssl");
-    openssl.args(["s_client", "-quiet", "-no_ign_eof", "-connect", &zk.to_string(), "-verify_return_error", "-CAfile"]);
-    openssl.arg(&trusted.ca).arg("-cert").arg(&ann.cert).arg("-key").arg(&ann.key);
-    openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = openssl.spawn().unwrap();
-    let mut stdin = child.stdin.take().unwrap();
-    stdin.write_all(b"srvr").unwrap();
-    let mut response = String::new();
-    child.stdout.take().unwrap().read_to_string(&mut response).unwrap();
-    drop(stdin);
-    child.wait().unwrap();
-    assert!(response.contains("Mode: standalone"), "{response:?}");
-    let stream = TcpStream::connect(zk).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let mut socket =
-        Socket::new(stream, "127.0.0.1", Some(&tls::client_config(&trusted.ca, identity).unwrap())).unwrap();
-    socket.write_all(&who_am_i()).unwrap();
-    let mut received = Vec::new();
-    let has_subject = |received: &[u8]| received.windows(13).any(|part| part == b"CN=ann,O=acme");
-    while !has_subject(&received) {
-        let mut part = [0; 1024];
-        let count = socket.read(&mut part).unwrap();
-        assert!(count > 0, "no x509 id in {:?}", String::from_utf8_lossy(&received));
-        received.extend(&part[..count]);
-    }
-    assert!(received.windows(4).any(|part| part == b"x509"));
-    let bob = trusted.issue("bob", "/O=acme/CN=bob", "DNS:bob.example", 10);
-    check_x509_acls(zk, &trusted.ca, &ann, &bob);
+    let (address, ann_config) = (node.address("zk-tls"), trusted.client_config(Some(&ann)));
+    let (mut socket, mut response) = (testkit::connect(address, Some(&ann_config), TIMEOUT).unwrap(), String::new());
+    socket.write_all(b"srvr").and_then(|()| socket.read_to_string(&mut response)).unwrap();
+    assert_contains(&response, &["Mode: standalone"]);
+    let mut ann_session = ZkClient::connect_with(address, Some(&ann_config)).unwrap();
+    let (_, ids) = ann_session.call(op::WHO_AM_I, &[]).unwrap();
+    assert_contains(&String::from_utf8_lossy(&ids), &["x509", "CN=ann,O=acme"]);
+    let bob = trusted.issue("bob", "/O=acme/CN=bob", &["bob.example"], 10);
+    check_x509_acls(ann_session, ZkClient::connect_with(address, Some(&trusted.client_config(Some(&bob)))).unwrap());
 
-    // A silent connection is closed.
-    let mut silent = TcpStream::connect(native).unwrap();
     silent.set_read_timeout(Some(TIMEOUT)).unwrap();
     match silent.read(&mut [0; 64]) {
         Ok(_) => {} // A TLS alert, or EOF.
-        Err(e) => assert_eq!(e.kind(), ErrorKind::ConnectionReset, "it is still waited for"),
+        Err(e) => assert_eq!(e.kind(), ErrorKind::ConnectionReset, "a silent connection is still open"),
     }
-    drop(node);
 }
 
 #[test]
@@ -283,10 +155,30 @@ fn doors_accept_only_certificates_from_the_trusted_authority() {
 }
 
 #[test]
-fn tls_works_with_the_other_runtimes() {
+fn tls_works_with_epoll() {
     check_doors_with_tls("epoll");
-    #[cfg(feature = "glommio")]
+}
+
+#[test]
+#[cfg(feature = "glommio")]
+fn tls_works_with_glommio() {
     check_doors_with_tls("glommio");
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn an_openssl_client_is_served() {
+    let tmp = temp_dir();
+    let authority = Authority::new(tmp.path(), "ours");
+    let (mut node, credentials) = new_server(tmp.path(), &authority);
+    node.listen("zk-tls").spawn();
+    connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
+    let mut openssl = Command::new("openssl");
+    openssl.args(["s_client", "-quiet", "-verify_return_error", "-connect", &node.address("zk-tls").to_string()]);
+    openssl.arg("-CAfile").arg(&authority.ca).arg("-cert").arg(&credentials.cert).arg("-key").arg(&credentials.key);
+    let mut child = openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(b"srvr").unwrap();
+    assert_contains(&String::from_utf8_lossy(&child.wait_with_output().unwrap().stdout), &["Mode: standalone"]);
 }
 
 #[test]
@@ -294,15 +186,15 @@ fn unusable_certificates_are_rejected_at_startup() {
     let tmp = temp_dir();
     let dir = tmp.path();
     let (trusted, untrusted) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
-    let good = trusted.issue("good", "/CN=good", "IP:127.0.0.1", 10);
-    let other = trusted.issue("other", "/CN=other", "IP:127.0.0.1", 10);
-    let expired = trusted.issue("late", "/CN=late", "IP:127.0.0.1", -1);
+    let good = trusted.issue("good", "/CN=good", &["127.0.0.1"], 10);
+    let other = trusted.issue("other", "/CN=other", &["127.0.0.1"], 10);
+    let expired = trusted.issue("late", "/CN=late", &["127.0.0.1"], -1);
     let mismatched = Credentials { cert: good.cert.clone(), key: other.key.clone() };
     let missing = Credentials { cert: dir.join("nothing"), key: good.key.clone() };
     std::fs::write(dir.join("empty"), "no certificate here\n").unwrap();
     let empty = Credentials { cert: dir.join("empty"), key: good.key.clone() };
-    let members = format!("1={},2={}", free_port(), free_port());
-    let cluster_flags = flags(&[("members", &members), ("cluster", &"0123456789abcdef0123456789abcdef")]);
+    let members = format!("1={},2={}", testkit::free_port(), testkit::free_port());
+    let cluster_flags = vec!["--members", &members, "--cluster", testkit::CLUSTER_ID];
     for (credentials, ca, extra_args, expected) in [
         (&expired, &trusted.ca, vec![], "expired"),
         (&good, &untrusted.ca, vec![], "unknown CA"),
@@ -312,15 +204,8 @@ fn unusable_certificates_are_rejected_at_startup() {
         (&good, &good.key, vec![], "certificate"),
         (&good, &trusted.ca, cluster_flags, "node-1.quorate"),
     ] {
-        let mut args =
-            flags(&[("data", &dir.join("data").display()), ("native", &free_port()), ("admin", &free_port())]);
-        args.insert(0, "serve".into());
-        args.extend(flags(&[("zk", &"off")]));
-        args.extend(tls_flags(credentials, ca));
-        args.extend(extra_args);
-        let Output { status, stderr, .. } = quorate(&args);
-        let output = String::from_utf8_lossy(&stderr);
-        assert!(!status.success() && output.contains(expected), "{expected}: {output}");
+        let mut command = Server::new(&dir.join("data")).set_tls(credentials, ca).command(&["serve"]);
+        assert_contains(&run_failing(command.args(extra_args)), &[expected]);
     }
 }
 
@@ -330,69 +215,39 @@ fn peers_authenticate_each_other() {
     let tmp = temp_dir();
     let dir = tmp.path();
     let trusted = Authority::new(dir, "ours");
-    let peers: Vec<SocketAddr> = (0..3).map(|_| free_port()).collect();
-    let natives: Vec<SocketAddr> = (0..3).map(|_| free_port()).collect();
-    let members: Vec<String> = peers.iter().zip(1..).map(|(endpoint, id)| format!("{id}={endpoint}")).collect();
-    let (members, cluster) = (members.join(","), "0123456789abcdef0123456789abcdef");
-    let credentials: Vec<Credentials> = (1..=3)
-        .map(|id| {
-            trusted.issue(&format!("n{id}"), &format!("/CN=n{id}"), &format!("IP:127.0.0.1,DNS:node-{id}.quorate"), 10)
-        })
-        .collect();
-    let ann = trusted.issue("ann", "/CN=ann", "IP:127.0.0.1", 10);
-    let args = |index: usize| {
-        let mut args = flags(&[
-            ("node", &(index + 1)),
-            ("data", &dir.join(format!("data-{index}")).display()),
-            ("members", &members),
-            ("cluster", &cluster),
-            ("native", &natives[index]),
-            ("admin", &free_port()),
-            ("zk", &"off"),
-            ("cores", &1),
-        ]);
-        args.extend(tls_flags(&credentials[index], &trusted.ca));
-        args
-    };
-    let node_args: Vec<Vec<String>> = (0..3).map(args).collect();
-    for args in &node_args {
-        let output = quorate(&[vec!["format".into()], args.clone()].concat());
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
-    let mut nodes: Vec<Option<Server>> = node_args.iter().map(|args| Some(Server::start(dir, args))).collect();
-    let endpoint = |index: usize| connect(natives[index], &trusted.ca, Some(&ann), TIMEOUT).expect("it serves");
+    let (mut nodes, credentials) = new_cluster(dir, &trusted);
+    nodes.iter_mut().for_each(Server::spawn);
+    let ann = trusted.issue("ann", "/CN=ann", &["127.0.0.1"], 10);
+    let endpoint = |node: &Node| connect(node, &trusted.ca, Some(&ann), TIMEOUT).expect("the node serves");
     // Retry, because requests fail during elections, which are more frequent on a slow machine.
     let put = |client: &mut Client, key: &str| {
-        poll_until(TIMEOUT, || client.put(key.as_bytes(), &[b'v'; 2_000]).ok()).expect("a majority");
+        wait_for("a response", || client.put(key.as_bytes(), &[b'v'; 2_000]).ok());
     };
-    let mut client = endpoint(0);
+    let mut client = endpoint(&nodes[0]);
     (0..200).for_each(|n| put(&mut client, &format!("key-{n}")));
-    nodes[2] = None;
-    let mut client = endpoint(1);
+    nodes[2].kill();
+    let mut client = endpoint(&nodes[1]);
     (0..200).for_each(|n| put(&mut client, &format!("later-{n}")));
-    nodes[2] = Some(Server::start(dir, &node_args[2]));
-    let mut client = endpoint(2);
+    nodes[2].spawn();
+    let mut client = endpoint(&nodes[2]);
     for key in ["key-7", "later-199"] {
-        let record = poll_until(TIMEOUT, || client.get(key.as_bytes()).ok()).expect("a majority");
+        let record = wait_for("a response", || client.get(key.as_bytes()).ok());
         assert!(record.is_some(), "{key} is gone");
     }
 
     // A client must not be able to pose as node 2, even with a certificate from the same authority.
     let hello = |from: u8| {
         let mut bytes = Vec::new();
-        let cluster = ClusterId(u128::from_str_radix(cluster, 16).unwrap());
+        let cluster = ClusterId(u128::from_str_radix(testkit::CLUSTER_ID, 16).unwrap());
         let (from, to) = (MemberId { id: NodeId(from), incarnation: Incarnation(7) }, NodeId(1));
         let peer_state = PeerState { boot: BootCount(1 << 47), promised: Epoch(0), last_index: Index(0), max_level: 1 };
         Hello { cluster, from, to, peer_state, connection_seq: 1, address: None, nonce: None, signature: None }
             .encode(&mut bytes);
         bytes
     };
+    let peer = nodes[0].address("peer");
     let is_rejected = |identity: Option<&Credentials>, bytes: &[u8]| {
-        let stream = TcpStream::connect(peers[0]).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let identity = identity.map(|credentials| (&*credentials.cert, &*credentials.key));
-        let mut socket =
-            Socket::new(stream, "127.0.0.1", Some(&tls::client_config(&trusted.ca, identity).unwrap())).unwrap();
+        let mut socket = testkit::connect(peer, Some(&trusted.client_config(identity)), TIMEOUT).unwrap();
         let _ = socket.write_all(bytes);
         match socket.read(&mut [0; 64]) {
             Ok(count) => count == 0,
@@ -402,15 +257,11 @@ fn peers_authenticate_each_other() {
     assert!(is_rejected(Some(&ann), &hello(2)));
     assert!(is_rejected(Some(&credentials[2]), &hello(2)), "node 3's certificate spoke for node 2");
     assert!(is_rejected(None, &hello(2)));
-    let log = || nodes[0].as_ref().unwrap().read_log();
-    let rejected = poll_until(TIMEOUT, || log().contains("does not name the node").then_some(()));
-    rejected.unwrap_or_else(|| panic!("no refusal was logged: {}", log()));
-    assert!(log().contains("no certificate was presented"), "{}", log());
-    let mut plain = TcpStream::connect(peers[0]).unwrap();
-    plain.set_read_timeout(Some(TIMEOUT)).unwrap();
+    nodes[0].await_log("does not name the node");
+    nodes[0].await_log("no certificate was presented");
+    let mut plain = testkit::connect(peer, None, TIMEOUT).unwrap();
     plain.write_all(&hello(2)).unwrap();
     let _ = plain.read(&mut [0; 64]);
-    poll_until(TIMEOUT, || log().contains("the received data is not TLS").then_some(()))
-        .expect("bytes in the clear are refused");
+    nodes[0].await_log("the received data is not TLS");
     put(&mut client, "still");
 }

@@ -4,19 +4,14 @@
 //! `scripts/upgrade` builds the binaries and passes their paths in `QUORATE_OLD` (the previous release), `QUORATE_NEW` (this
 //! release) and `QUORATE_NEXT` (this release with the feature `next`).
 
-#[allow(dead_code, reason = "each binary of tests uses its part")]
-mod support;
-
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::process::Command;
 
 use quorate_realms::machine::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
-use support::cluster::Cluster;
-use support::poll_until;
-use support::writers::{WriterPool, audit};
+use testkit::writers::{WriterPool, audit};
+use testkit::{Cluster, path_str, wait_until};
 
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const HELD_LEVEL_BUILD: &str = "QUORATE_NEW with a held level";
 
 fn binary_path(name: &str) -> PathBuf {
@@ -28,12 +23,12 @@ fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, name: &str, ids:
     let program = if name == HELD_LEVEL_BUILD { held_level_script(cluster) } else { binary_path(name) };
     for id in ids {
         cluster.set_step(format!("starting node {id} as {name}"));
-        writers.time_to_ack(RECOVERY_TIMEOUT);
+        writers.time_to_ack();
         cluster.kill(&[id]);
-        writers.time_to_ack(RECOVERY_TIMEOUT);
-        cluster.restart_as(id, Some(&program));
+        writers.time_to_ack();
+        cluster.restart_with(id, &["--program", path_str(&program)]);
         cluster.await_ready(&[id]);
-        writers.time_to_ack(RECOVERY_TIMEOUT);
+        writers.time_to_ack();
     }
     writers.while_paused(|| cluster.assert_equal_states());
     println!("rolled to {name}; feature levels {:?}; {} writes acknowledged", levels(cluster), writers.acks());
@@ -50,34 +45,31 @@ fn held_level_script(cluster: &Cluster) -> PathBuf {
 }
 
 fn levels(cluster: &Cluster) -> [Option<u64>; 3] {
-    [1, 2, 3].map(|id| cluster.node(id).status().and_then(|status| status["level"].as_u64()))
+    [1, 2, 3].map(|id| cluster.node(id).status()["level"].as_u64())
 }
 
 /// Waits until the cluster reaches `level`, which all its nodes must support. Then checks that the `older` build fails to start
 /// and logs the reason.
 fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, newer: &str, older: &str) {
     cluster.set_step(format!("waiting for feature level {level}"));
-    let raised = poll_until(RECOVERY_TIMEOUT, || (levels(cluster) == [Some(level.into()); 3]).then_some(()));
-    raised.expect("all members know the next level, and it is never in force");
-    writers.time_to_ack(RECOVERY_TIMEOUT);
+    wait_until("the level is raised", || levels(cluster) == [Some(level.into()); 3]);
+    writers.time_to_ack();
 
     cluster.kill(&[3]);
-    cluster.restart_as(3, Some(&binary_path(older)));
+    cluster.restart_with(3, &["--program", path_str(&binary_path(older))]);
     let expected = format!("the cluster is at feature level {level}, this build knows levels up to");
-    let logged = poll_until(RECOVERY_TIMEOUT, || cluster.log_of(3).contains(&expected).then_some(()));
-    logged.unwrap_or_else(|| panic!("an older build does not say why it cannot go on:\n{}", cluster.log_of(3)));
-    poll_until(RECOVERY_TIMEOUT, || (!support::cluster::is_node(cluster.node(3).pid, &cluster.dir)).then_some(()))
-        .expect("it stops");
-    cluster.restart_as(3, Some(&binary_path(newer)));
+    cluster.node(3).await_log(&expected);
+    wait_until("the older build exits", || !cluster.node(3).is_running());
+    cluster.restart_with(3, &["--program", path_str(&binary_path(newer))]);
     cluster.await_ready(&[3]);
-    writers.time_to_ack(RECOVERY_TIMEOUT);
+    writers.time_to_ack();
 }
 
 #[test]
-#[ignore = "scripts/upgrade builds what it needs"]
+#[ignore = "manual: scripts/upgrade"]
 fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
-    let mut cluster = Cluster::start_with_binary("upgrade", &binary_path("QUORATE_OLD"));
-    let writers = WriterPool::start(cluster.servers(), 6, 11);
+    let mut cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
+    let writers = WriterPool::start(&cluster.nodes(), 6, 11);
     // As long as one member runs the older release, the others can be downgraded to it.
     rolling_restart(&mut cluster, &writers, "QUORATE_NEW", 1..=2);
     rolling_restart(&mut cluster, &writers, "QUORATE_OLD", 1..=2);
@@ -91,10 +83,10 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
 }
 
 #[test]
-#[ignore = "scripts/upgrade builds what it needs"]
+#[ignore = "manual: scripts/upgrade"]
 fn this_release_can_be_upgraded_to_a_later_one() {
-    let mut cluster = Cluster::start_with_binary("upgrade-next", &binary_path("QUORATE_NEW"));
-    let writers = WriterPool::start(cluster.servers(), 6, 12);
+    let mut cluster = Cluster::start_with(Command::new(binary_path("QUORATE_NEW")), &[]);
+    let writers = WriterPool::start(&cluster.nodes(), 6, 12);
     rolling_restart(&mut cluster, &writers, "QUORATE_NEXT", 1..=3);
     assert_level_raised(&mut cluster, &writers, TEST_FEATURE_LEVEL, "QUORATE_NEXT", "QUORATE_NEW");
     writers.while_paused(|| cluster.assert_equal_states());

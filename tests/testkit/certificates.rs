@@ -1,72 +1,123 @@
-//! Certificates made with `openssl`, as operators make them.
+//! A certificate authority that writes PEM files.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
 
-/// A certificate authority.
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
+};
+
+use crate::TlsConfig;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
 pub struct Authority {
-    dir: PathBuf,
     pub ca: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+    /// The files of the revoked certificates.
+    revoked: Mutex<Vec<PathBuf>>,
 }
 
-/// The configuration of `openssl ca`.
-const CA_CONFIG: &str = "[ca]\ndefault_ca = ours\n[ours]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\n\
-    default_crl_days = 30\ncrl_extensions = more\n[more]\nauthorityKeyIdentifier = keyid\n";
-
-/// A certificate and its key.
+/// The files of a certificate and its key.
 #[derive(Clone)]
 pub struct Credentials {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
-impl Authority {
-    pub fn new(dir: &Path, name: &str) -> Authority {
-        let dir = dir.join(name);
-        std::fs::create_dir_all(&dir).unwrap();
-        let (ca, key) = (dir.join("ca.pem"), dir.join("ca.key"));
-        let args = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"];
-        let subject = format!("/CN={name}");
-        run(Command::new("openssl").args(args).args(["-subj", &subject]).arg("-keyout").arg(key).arg("-out").arg(&ca));
-        Authority { dir, ca }
-    }
-
-    /// Issues a certificate. `names` are the subject alternative names in openssl's format, such as
-    /// `IP:127.0.0.1,DNS:node-1.quorate`. If `days` is -1, the certificate expired yesterday.
-    pub fn issue(&self, file: &str, subject: &str, names: &str, days: i32) -> Credentials {
-        let path_with = |extension: &str| self.dir.join(format!("{file}.{extension}"));
-        let credentials = Credentials { cert: path_with("pem"), key: path_with("key") };
-        let args = ["req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject];
-        run(Command::new("openssl").args(args).arg("-keyout").arg(&credentials.key).arg("-out").arg(path_with("csr")));
-        let extensions = format!("subjectAltName={names}\nextendedKeyUsage=serverAuth,clientAuth\n");
-        std::fs::write(path_with("ext"), extensions).unwrap();
-        let mut sign = Command::new("openssl");
-        sign.args(["x509", "-req", "-CAcreateserial", "-days", &days.to_string()]);
-        sign.arg("-in").arg(path_with("csr")).arg("-CA").arg(&self.ca).arg("-CAkey").arg(self.dir.join("ca.key"));
-        run(sign.arg("-extfile").arg(path_with("ext")).arg("-out").arg(&credentials.cert));
-        credentials
-    }
-
-    /// Writes the revocation list, after adding a certificate to it if one is given.
-    pub fn revoke(&self, revoked: Option<&Credentials>) -> PathBuf {
-        if !self.dir.join("index").exists() {
-            for (file, text) in [("lists", CA_CONFIG), ("index", ""), ("number", "01\n")] {
-                std::fs::write(self.dir.join(file), text).unwrap();
-            }
-        }
-        let ca = |args: &[&str], file: &Path| {
-            let mut command = Command::new("openssl");
-            command.current_dir(&self.dir).args(["ca", "-config", "lists", "-cert", "ca.pem", "-keyfile", "ca.key"]);
-            run(command.args(args).arg(file));
-        };
-        revoked.into_iter().for_each(|credentials| ca(&["-revoke"], &credentials.cert));
-        let crl = self.dir.join("crl.pem");
-        ca(&["-gencrl", "-out"], &crl);
-        crl
+impl Credentials {
+    pub fn paths(&self) -> (&Path, &Path) {
+        (&self.cert, &self.key)
     }
 }
 
-fn run(command: &mut Command) {
-    let output = command.stdin(Stdio::null()).output().expect("openssl is installed");
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+impl Authority {
+    /// Creates an authority with its files in the new directory `name` below `dir`.
+    pub fn new(dir: &Path, name: &str) -> Authority {
+        let (ca, key) = (dir.join(name).join("ca.pem"), KeyPair::generate().unwrap());
+        let mut params = params(&format!("/CN={name}"), &[], 30);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        fs::create_dir_all(dir.join(name)).unwrap();
+        fs::write(&ca, params.self_signed(&key).unwrap().pem()).unwrap();
+        fs::write(ca.with_extension("key"), key.serialize_pem()).unwrap();
+        Authority { ca, issuer: Issuer::new(params, key), revoked: Mutex::default() }
+    }
+
+    /// The authority's own, self-signed certificate.
+    pub fn credentials(&self) -> Credentials {
+        Credentials { cert: self.ca.clone(), key: self.ca.with_extension("key") }
+    }
+
+    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, and for these host names or IP addresses. It expires in
+    /// `days`, or has expired yesterday if `days` is -1.
+    pub fn issue(&self, file: &str, subject: &str, names: &[&str], days: i32) -> Credentials {
+        let (cert, key) = (self.ca.with_file_name(format!("{file}.pem")), KeyPair::generate().unwrap());
+        let mut params = params(subject, names, days);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.serial_number = Some(serial_number(&cert));
+        fs::write(&cert, params.signed_by(&key, &self.issuer).unwrap().pem()).unwrap();
+        fs::write(cert.with_extension("key"), key.serialize_pem()).unwrap();
+        Credentials { key: cert.with_extension("key"), cert }
+    }
+
+    /// Issues the certificate of the member `id` on loopback.
+    pub fn issue_node(&self, file: &str, id: u64) -> Credentials {
+        self.issue(file, &format!("/CN={file}"), &["127.0.0.1", "localhost", &format!("node-{id}.quorate")], 10)
+    }
+
+    /// Writes the revocation list, after adding a certificate to it if one is given.
+    pub fn revoke(&self, credentials: Option<&Credentials>) -> PathBuf {
+        let mut revoked = self.revoked.lock().unwrap();
+        revoked.extend(credentials.map(|credentials| credentials.cert.clone()));
+        let now = date_time_ymd(1970, 1, 1) + since_epoch();
+        let entry = |cert: &PathBuf| RevokedCertParams {
+            serial_number: serial_number(cert),
+            revocation_time: now,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: now,
+            next_update: now + 30 * DAY,
+            crl_number: (revoked.len() as u64 + 1).into(),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.iter().map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let file = self.ca.with_file_name("crl.pem");
+        fs::write(&file, list.signed_by(&self.issuer).unwrap().pem().unwrap()).unwrap();
+        file
+    }
+
+    /// The configuration of a client that trusts this authority.
+    pub fn client_config(&self, identity: Option<&Credentials>) -> TlsConfig {
+        quorate_tls::client_config(&self.ca, identity.map(Credentials::paths)).unwrap()
+    }
+}
+
+fn since_epoch() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap()
+}
+
+/// Derives the serial number from the certificate's path, so that `revoke` need not parse the file.
+fn serial_number(cert: &Path) -> SerialNumber {
+    (quorate_base::checksum::hash128(cert.as_os_str().as_encoded_bytes()) as u64).into()
+}
+
+fn params(subject: &str, names: &[&str], days: i32) -> CertificateParams {
+    let mut params = CertificateParams::new(Vec::from_iter(names.iter().map(|name| name.to_string()))).unwrap();
+    params.distinguished_name = DistinguishedName::new();
+    for part in subject.split('/').skip(1) {
+        match part.split_once('=') {
+            Some(("O", value)) => params.distinguished_name.push(DnType::OrganizationName, value),
+            Some(("CN", value)) => params.distinguished_name.push(DnType::CommonName, value),
+            _ => panic!("{part} is neither O= nor CN="),
+        }
+    }
+    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch() - 2 * DAY;
+    params.not_after = params.not_before + u32::try_from(days + 2).unwrap() * DAY;
+    params
 }

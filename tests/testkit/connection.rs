@@ -1,178 +1,144 @@
-//! Login, put and linearizable get in the protocols of etcd, Consul and ZooKeeper, on a blocking socket.
+//! Puts and linearizable gets in each of the four protocols.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_doors::zk::wire::{write_frame, xid};
-use quorate_realms::tree::jute::{Reader, Write as _};
+use anyhow::{Context, Result, bail, ensure};
+use quorate_client::{Client, Config};
 use quorate_realms::tree::ops::{code, op};
 use quorate_tls::Socket;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{bytes_field, put_bytes};
 use quorate_wire::response::take_response;
 
-use super::{Protocol, Target};
+use crate::TlsConfig;
+use crate::etcd::EtcdClient;
+use crate::zk::{self, ZkClient};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_MAX: usize = 1 << 16;
-const ZK_ALL_PERMISSIONS: i32 = 31;
+const DISCONNECTED: &str = "the connection has failed";
 
-pub type Failure = Box<dyn std::error::Error>;
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// The native protocol, without TLS and without a login.
+    Native,
+    Etcd,
+    Consul,
+    Zk,
+}
 
-pub struct Connection {
-    protocol: Protocol,
-    socket: Socket,
-    secret: String,
-    grpc: GrpcClient,
+/// The configuration of one client.
+pub struct Target {
+    pub protocol: Protocol,
+    /// The address of each member.
+    pub addresses: Vec<SocketAddr>,
+    pub tls: Option<TlsConfig>,
+    /// A user name with its password or Consul token.
+    pub login: Option<(String, String)>,
+}
+
+pub(crate) enum Connection {
+    Native(Box<Client>),
+    Etcd(Box<EtcdClient>),
+    Consul { socket: Socket, token: String },
+    Zk { client: ZkClient, acl: Vec<u8> },
 }
 
 impl Connection {
-    pub fn open(target: &Target, address: SocketAddr) -> Result<Connection, Failure> {
-        let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        let socket = Socket::new(stream, &address.ip().to_string(), target.tls.as_ref())?;
-        let (protocol, secret) = (target.protocol, target.account.secret.clone());
-        let mut connection = Connection { protocol, socket, secret, grpc: GrpcClient::default() };
-        connection.log_in(&target.account.name, &target.account.secret)?;
-        Ok(connection)
+    pub fn open(target: &Target, address: SocketAddr) -> Result<Connection> {
+        let tls = target.tls.as_ref();
+        Ok(match target.protocol {
+            Protocol::Native => {
+                // A short timeout, because this client keeps trying to reach a dead server.
+                let config = Config::new([address.to_string()]).timeout(Duration::from_secs(1));
+                Connection::Native(Box::new(Client::connect(config)?))
+            }
+            Protocol::Etcd => {
+                let mut client = EtcdClient::connect(address, tls)?;
+                if let Some((name, password)) = &target.login {
+                    client.log_in(name, password)?;
+                }
+                Connection::Etcd(Box::new(client))
+            }
+            Protocol::Consul => {
+                let token = target.login.clone().unwrap_or_default().1;
+                Connection::Consul { socket: crate::connect(address, tls, TIMEOUT)?, token }
+            }
+            Protocol::Zk => {
+                let mut client = ZkClient::connect_with(address, tls).context(DISCONNECTED)?;
+                let mut acl = zk::acl("world", "anyone");
+                if let Some((name, password)) = &target.login {
+                    client.log_in(name, password).context(DISCONNECTED)?;
+                    acl = zk::acl("auth", "");
+                }
+                Connection::Zk { client, acl }
+            }
+        })
     }
 
-    fn log_in(&mut self, name: &str, secret: &str) -> Result<(), Failure> {
-        match self.protocol {
-            Protocol::Etcd => {
-                self.socket.write_all(&self.grpc.connect())?;
-                self.grpc.token = bytes_field(&self.etcd("Auth/Authenticate", [name, secret])?, 2).to_vec();
+    /// Writes a key. For ZooKeeper, the parent of the znode must exist.
+    pub fn put(&mut self, key: &str, value: &str) -> Result<()> {
+        match self {
+            Connection::Native(client) => _ = client.put(key.as_bytes(), value.as_bytes())?,
+            Connection::Etcd(client) => client.put(key.as_bytes(), value.as_bytes())?,
+            Connection::Consul { socket, token } => {
+                let response = consul(socket, &format!("PUT /v1/kv/{key}"), token, value)?;
+                ensure!(response.starts_with(b"true"), "the server did not write the key");
             }
-            Protocol::Consul => {}
-            Protocol::Zk => {
-                self.zk_frame(|out| {
-                    out.put_i32(0); // Protocol version.
-                    out.put_i64(0); // Last zxid.
-                    out.put_i32(3 * TIMEOUT.as_millis() as i32);
-                    out.put_i64(0); // A new session.
-                    out.put_bytes(&[0; 16]);
-                })?;
-                self.zk_frame(|out| {
-                    [xid::AUTH, op::AUTH, 0].into_iter().for_each(|number| out.put_i32(number));
-                    out.put_bytes(b"digest");
-                    out.put_bytes(format!("{name}:{secret}").as_bytes());
-                })?;
+            Connection::Zk { client, acl } => {
+                let path = format!("/{key}");
+                let mut error = client.call(op::SET_DATA, &zk::set_record(&path, value)).context(DISCONNECTED)?.0;
+                if error == code::NO_NODE {
+                    error = client.call(op::CREATE, &zk::create_record(&path, value, acl)).context(DISCONNECTED)?.0;
+                }
+                ensure!(error == code::OK, "ZooKeeper error {error}");
             }
         }
         Ok(())
     }
 
-    pub fn put(&mut self, key: &str, value: &str) -> Result<(), Failure> {
-        let is_written = match self.protocol {
-            Protocol::Etcd => !self.etcd("KV/Put", [key, value])?.is_empty(),
-            Protocol::Consul => self.consul("PUT", key, value)?.starts_with(b"true"),
-            Protocol::Zk => {
-                let set = |out: &mut Vec<u8>| {
-                    out.put_bytes(value.as_bytes());
-                    out.put_i32(-1); // Any version.
-                };
-                let create = |out: &mut Vec<u8>| {
-                    out.put_bytes(value.as_bytes());
-                    out.put_i32(1); // One ACL entry, for the creator.
-                    out.put_i32(ZK_ALL_PERMISSIONS);
-                    out.put_bytes(b"auth");
-                    out.put_bytes(b"");
-                    out.put_i32(0); // Persistent.
-                };
-                self.zk(op::SET_DATA, key, set)?.is_some() || self.zk(op::CREATE, key, create)?.is_some()
+    /// Reads a key linearizably. Returns an empty vector if the key does not exist.
+    pub fn get(&mut self, key: &str) -> Result<Vec<u8>> {
+        match self {
+            Connection::Native(client) => Ok(client.get(key.as_bytes())?.map(|kv| kv.value).unwrap_or_default()),
+            Connection::Etcd(client) => client.get(key.as_bytes()),
+            Connection::Consul { socket, token } => {
+                consul(socket, &format!("GET /v1/kv/{key}?raw&consistent"), token, "")
             }
-        };
-        if is_written { Ok(()) } else { Err("the server did not write the key".into()) }
-    }
-
-    /// Reads a key linearizably. Returns an empty vector if the key is missing.
-    pub fn get(&mut self, key: &str) -> Result<Vec<u8>, Failure> {
-        match self.protocol {
-            Protocol::Etcd => Ok(bytes_field(bytes_field(&self.etcd("KV/Range", [key, ""])?, 2), 5).to_vec()),
-            Protocol::Consul => self.consul("GET", &format!("{key}?raw&consistent"), ""),
-            Protocol::Zk => {
-                self.zk(op::SYNC, key, |_| {})?;
-                let Some(record) = self.zk(op::GET_DATA, key, |out| out.put_bool(false))? else {
-                    return Ok(Vec::new());
-                };
-                Ok(Reader::new(&record).bytes()?.unwrap_or_default().to_vec())
-            }
-        }
-    }
-
-    fn receive(&mut self) -> Result<Vec<u8>, Failure> {
-        let mut buffer = [0; 4096];
-        match self.socket.read(&mut buffer)? {
-            0 => Err("the server closed the connection".into()),
-            count => Ok(buffer[..count].to_vec()),
-        }
-    }
-
-    /// Calls a gRPC method with a request that has `fields` as fields 1 and 2.
-    fn etcd(&mut self, method: &str, fields: [&str; 2]) -> Result<Vec<u8>, Failure> {
-        let (mut request, mut response, mut out) = (Vec::new(), Vec::new(), Vec::new());
-        (1..).zip(fields).for_each(|(number, field)| put_bytes(&mut request, number, field.as_bytes()));
-        self.grpc.call(&mut out, &format!("/etcdserverpb.{method}"), &request);
-        self.socket.write_all(&out)?;
-        loop {
-            let (bytes, mut out) = (self.receive()?, Vec::new());
-            let events = self.grpc.receive(&bytes, &mut out)?;
-            self.socket.write_all(&out)?;
-            for event in events {
-                match event {
-                    GrpcEvent::Ready => {}
-                    GrpcEvent::Message(_, message) => response = message,
-                    GrpcEvent::Ended(_, 0, _) => return Ok(response),
-                    GrpcEvent::Ended(_, code, text) => {
-                        return Err(format!("gRPC status {code}: {text}").into());
-                    }
+            Connection::Zk { client, .. } => {
+                let path = format!("/{key}");
+                let (error, _) = client.call(op::SYNC, &zk::string(&path)).context(DISCONNECTED)?;
+                ensure!(error == code::OK, "ZooKeeper error {error}");
+                match client.get(&path, false).context(DISCONNECTED)? {
+                    Ok(data) => Ok(data.into()),
+                    Err(code::NO_NODE) => Ok(Vec::new()),
+                    Err(error) => bail!("ZooKeeper error {error}"),
                 }
             }
         }
     }
+}
 
-    fn consul(&mut self, method: &str, target: &str, body: &str) -> Result<Vec<u8>, Failure> {
-        let token = format!("X-Consul-Token: {}\r\n", self.secret);
-        let request = quorate_calls::responses::format_request(method, &format!("/v1/kv/{target}"), &token, body);
-        self.socket.write_all(request.as_bytes())?;
-        let mut input = Vec::new();
-        loop {
-            input.extend(self.receive()?);
-            if let Some(response) = take_response(&mut &input[..], RESPONSE_MAX).map_err(|error| error.0)? {
-                return match response.status {
-                    200 | 404 => Ok(response.body.into_owned()),
-                    status => Err(format!("HTTP status {status}: {}", response.body.escape_ascii()).into()),
-                };
-            }
+/// Encodes a Consul request that keeps its connection open.
+pub fn consul_request(call: &str, token: &str, body: &str) -> Vec<u8> {
+    format!("{call} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
+}
+
+fn consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Result<Vec<u8>> {
+    socket.write_all(&consul_request(call, token, body))?;
+    let (mut input, mut buffer) = (Vec::new(), [0; 4096]);
+    loop {
+        let count = socket.read(&mut buffer)?;
+        ensure!(count > 0, DISCONNECTED);
+        input.extend_from_slice(&buffer[..count]);
+        if let Some(response) = take_response(&mut &input[..], RESPONSE_MAX).ok().context("invalid HTTP response")? {
+            ensure!(
+                matches!(response.status, 200 | 404),
+                "status {}: {}",
+                response.status,
+                response.body.escape_ascii()
+            );
+            return Ok(response.body.into_owned());
         }
-    }
-
-    /// Sends a request whose record starts with a path. Returns `None` if the znode does not exist.
-    fn zk(&mut self, op: i32, key: &str, write_rest: impl FnOnce(&mut Vec<u8>)) -> Result<Option<Vec<u8>>, Failure> {
-        let frame = self.zk_frame(|out| {
-            out.put_i32(1); // Only one request is pending, so the xid can repeat.
-            out.put_i32(op);
-            out.put_bytes(format!("/{key}").as_bytes());
-            write_rest(out);
-        })?;
-        let mut reader = Reader::new(&frame);
-        let (_xid, _zxid, error) = (reader.i32()?, reader.i64()?, reader.i32()?);
-        match error {
-            code::OK => Ok(Some(reader.rest().to_vec())),
-            code::NO_NODE => Ok(None),
-            _ => Err(format!("ZooKeeper error {error}").into()),
-        }
-    }
-
-    fn zk_frame(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Failure> {
-        let (mut frame, mut length) = (Vec::new(), [0; 4]);
-        write_frame(&mut frame, write);
-        self.socket.write_all(&frame)?;
-        self.socket.read_exact(&mut length)?;
-        frame.resize(RESPONSE_MAX.min(u32::from_be_bytes(length) as usize), 0);
-        self.socket.read_exact(&mut frame)?;
-        Ok(frame)
     }
 }

@@ -1,45 +1,29 @@
-//! The well-behaved clients of the siege.
+//! Well-behaved clients of any protocol, which check each response and measure their latency.
 //!
 //! Each client is the only writer of one counter. It writes the counter through one member and reads it linearizably through
 //! the next, so it knows which values the read may return.
 
-mod protocols;
-
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use protocols::{Connection, Failure};
-use quorate_calls::Account;
-use rustls::ClientConfig;
+use anyhow::{Result, anyhow, ensure};
+
+use crate::connection::{Connection, Protocol, Target};
 
 /// The pause after each write and its read.
 const PAUSE: Duration = Duration::from_millis(20);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    Etcd,
-    Consul,
-    Zk,
-}
-
-/// The configuration of one client. The account needs read and write permissions below `good/`, or below the znode `/good`.
-pub struct Target {
-    pub protocol: Protocol,
-    pub addresses: Vec<SocketAddr>,
-    pub tls: Option<Arc<ClientConfig>>,
-    pub account: Account,
-}
 
 #[derive(Default)]
 struct Shared {
     is_stopping: AtomicBool,
     outage_ends_at: Mutex<Option<Instant>>,
     violation: OnceLock<String>,
+    /// The number of writes that the next read has returned.
+    confirmed: AtomicU64,
 }
 
 pub struct Clients {
@@ -48,7 +32,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts one thread for each target.
+    /// Starts one thread for each target. Its user needs to read and write below `good/`, or below the znode `/good`.
     pub fn start(targets: Vec<Target>) -> Clients {
         let shared = Arc::new(Shared::default());
         let spawn = |(index, target)| {
@@ -63,16 +47,21 @@ impl Clients {
         *self.shared.outage_ends_at.lock().expect("not poisoned") = Some(Instant::now() + duration);
     }
 
-    /// Fails if a client has received an incorrect response.
-    pub fn check(&self) -> Result<(), String> {
-        self.shared.violation.get().cloned().map_or(Ok(()), Err)
+    /// The number of writes that the next read has returned.
+    pub fn confirmed_writes(&self) -> u64 {
+        self.shared.confirmed.load(Ordering::Relaxed)
     }
 
-    pub fn stop(mut self) -> Result<Vec<Report>, String> {
+    /// Fails if a client has received an incorrect response.
+    pub fn check(&self) -> Result<()> {
+        self.shared.violation.get().map_or(Ok(()), |violation| Err(anyhow!("{violation}")))
+    }
+
+    pub fn stop(mut self) -> Result<Vec<Report>> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         let reports: Result<_, _> = self.threads.drain(..).map(JoinHandle::join).collect();
         self.check()?;
-        reports.map_err(|_| "a well-behaved client has panicked".into())
+        reports.map_err(|_| anyhow!("a well-behaved client has panicked"))
     }
 }
 
@@ -98,13 +87,10 @@ impl Report {
     }
 
     /// Fails if the p99 is above the limit, or if more than 1% of the requests have failed.
-    pub fn check(&self, p99_limit: Duration) -> Result<(), String> {
-        if self.latencies.is_empty() || self.errors * 100 > self.latencies.len() {
-            return Err(format!("a well-behaved client was not served: {self}"));
-        }
-        if self.percentile(99) > p99_limit {
-            return Err(format!("the p99 of a well-behaved client is above {p99_limit:?}: {self}"));
-        }
+    pub fn check(&self, p99_limit: Duration) -> Result<()> {
+        let was_served = !self.latencies.is_empty() && self.errors * 100 <= self.latencies.len();
+        ensure!(was_served, "a well-behaved client was not served: {self}");
+        ensure!(self.percentile(99) <= p99_limit, "the p99 of a well-behaved client is above {p99_limit:?}: {self}");
         Ok(())
     }
 }
@@ -164,13 +150,14 @@ impl Client {
             } else {
                 counter.unknown_writes.insert(value);
             }
-            if let Some(actual) = self.request(value + 1, |connection| connection.get(&key))
-                && !counter.accepts(&actual)
-            {
-                let (protocol, actual) = (self.target.protocol, actual.escape_ascii());
-                let error = format!("{protocol:?}: a read of {key} returned \"{actual}\", expected {counter:?}");
-                self.shared.violation.get_or_init(|| error);
-                break;
+            if let Some(actual) = self.request(value + 1, |connection| connection.get(&key)) {
+                if !counter.accepts(&actual) {
+                    let (protocol, actual) = (self.target.protocol, actual.escape_ascii());
+                    let error = format!("{protocol:?}: a read of {key} returned \"{actual}\", expected {counter:?}");
+                    self.shared.violation.get_or_init(|| error);
+                    break;
+                }
+                self.shared.confirmed.fetch_add(u64::from(counter.current == value), Ordering::Relaxed);
             }
             thread::sleep(PAUSE);
         }
@@ -179,7 +166,7 @@ impl Client {
     }
 
     /// Sends a request to the member that `sequence` selects round-robin. The recorded latency excludes the login.
-    fn request<T>(&mut self, sequence: u64, send: impl FnOnce(&mut Connection) -> Result<T, Failure>) -> Option<T> {
+    fn request<T>(&mut self, sequence: u64, send: impl FnOnce(&mut Connection) -> Result<T>) -> Option<T> {
         let member = sequence as usize % self.connections.len();
         let address = self.target.addresses[member];
         let mut started = Instant::now();

@@ -1,19 +1,15 @@
-//! Three nodes, each in a network namespace of its own, on a bridge that this test's own namespace can reach.
+//! Three nodes, each in a network namespace of its own, on a bridge that the test can reach. Needs root and iproute2.
 //!
 //! Partitions last until `heal`. Packets are sent to a nonexistent MAC address, so they are lost without an error, even in the
 //! sender's kernel.
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
-use super::cluster::{Node, QUORATE};
-use super::poll_until;
+use crate::node::leader_of;
+use crate::{Node, Server, TempDir, program, run, run_ok, temp_dir, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-const NODES: u8 = 3;
+const NODES: u64 = 3;
 
 /// A MAC address that no device has.
 const BLACKHOLE_MAC: &str = "02:de:ad:00:00:01";
@@ -21,178 +17,117 @@ const BLACKHOLE_MAC: &str = "02:de:ad:00:00:01";
 /// The number of clusters that this process has started, used to give each cluster unique names and addresses.
 static STARTED: AtomicU32 = AtomicU32::new(0);
 
+/// The bridge is `{tag}b`. Node N runs in the namespace `{tag}nN`, at the end `{tag}xN` of a veth pair. The other end, `{tag}vN`,
+/// belongs to the bridge.
 pub struct Lan {
-    pub dir: PathBuf,
-    /// A unique prefix for the names of this cluster's namespaces and devices.
+    servers: Vec<Server>,
+    _dir: TempDir,
     tag: String,
     subnet: String,
-    children: Vec<Option<Child>>,
     step: String,
 }
 
 impl Lan {
-    /// Starts the cluster. Returns `None` if this user or machine cannot create network namespaces.
-    pub fn start(name: &str) -> Option<Lan> {
+    pub fn start() -> Lan {
         let (pid, index) = (std::process::id(), STARTED.fetch_add(1, Ordering::SeqCst));
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/blackbox");
-        let dir = root.join(format!("{name}-{pid}-{index}"));
-        let _ = std::fs::remove_dir_all(&dir);
-        std::fs::create_dir_all(&dir).unwrap();
         let subnet_index = pid + index * 251;
         let subnet = format!("10.{}.{}", 150 + subnet_index / 250 % 64, subnet_index % 250);
-        let tag = format!("q{pid:x}_{index:x}");
-        let children = (0..NODES).map(|_| None).collect();
-        let lan = Lan { dir, tag, subnet, children, step: "starting".into() };
-        lan.create_network().then_some(lan).map(|mut lan| {
-            (1..=NODES).for_each(|id| lan.format(id));
-            (1..=NODES).for_each(|id| lan.launch(id));
-            lan.await_ready(&[1, 2, 3]);
-            lan
-        })
-    }
-
-    /// Creates a bridge, and for each node a namespace that is connected to the bridge by a veth pair.
-    fn create_network(&self) -> bool {
-        let Lan { tag, subnet, .. } = self;
-        let bridge = format!("{tag}b");
-        let mut succeeded = ip(&["link", "add", &bridge, "type", "bridge"])
-            && ip(&["addr", "add", &format!("{subnet}.254/24"), "dev", &bridge])
-            && ip(&["link", "set", &bridge, "up"]);
-        for id in 1..=NODES {
-            let (namespace, bridge_end, node_end) = (self.namespace(id), self.bridge_veth(id), self.node_veth(id));
-            succeeded = succeeded
-                && ip(&["netns", "add", &namespace])
-                && ip(&["link", "add", &bridge_end, "type", "veth", "peer", "name", &node_end])
-                && ip(&["link", "set", &bridge_end, "master", &bridge, "up"])
-                && ip(&["link", "set", &node_end, "netns", &namespace])
-                && ip(&["-n", &namespace, "addr", "add", &format!("{subnet}.{id}/24"), "dev", &node_end])
-                && ip(&["-n", &namespace, "link", "set", &node_end, "up"])
-                && ip(&["-n", &namespace, "link", "set", "lo", "up"]);
+        let (dir, tag) = (temp_dir(), format!("q{pid:x}_{index:x}"));
+        std::fs::write(dir.join("secret"), "the secret of these three members").unwrap();
+        let mut servers = Server::cluster(dir.path(), NODES);
+        for server in &mut servers {
+            let (id, namespace) = (server.id, format!("{tag}n{}", server.id));
+            for (listener, port) in [("peer", 7400), ("native", 7411), ("admin", 7470)] {
+                server.listen_at(listener, format!("{subnet}.{id}:{port}").parse().unwrap());
+            }
+            server
+                .set("disk", "300M")
+                .set("plaintext", true)
+                .set("peer-secret", "secret")
+                .set("admin-viewers", "anybody");
+            server.launcher = Box::new(move || {
+                let mut command = ip(&format!("netns exec {namespace}"));
+                command.arg(program());
+                command
+            });
         }
-        succeeded
+        Server::set_members(&mut servers, |server| server.address("peer"));
+        let mut lan = Lan { servers, _dir: dir, tag, subnet, step: "starting".into() };
+        lan.create_network();
+        lan.servers.iter_mut().for_each(Server::spawn);
+        lan.await_ready();
+        lan
     }
 
-    fn namespace(&self, id: u8) -> String {
-        format!("{}n{id}", self.tag)
+    fn create_network(&self) {
+        let Lan { tag, subnet, .. } = self;
+        ip_ok(&format!("link add {tag}b type bridge"));
+        ip_ok(&format!("addr add {subnet}.254/24 dev {tag}b"));
+        ip_ok(&format!("link set {tag}b up"));
+        for id in 1..=NODES {
+            ip_ok(&format!("netns add {tag}n{id}"));
+            ip_ok(&format!("link add {tag}v{id} type veth peer name {tag}x{id}"));
+            ip_ok(&format!("link set {tag}v{id} master {tag}b up"));
+            ip_ok(&format!("link set {tag}x{id} netns {tag}n{id}"));
+            ip_ok(&format!("-n {tag}n{id} addr add {subnet}.{id}/24 dev {tag}x{id}"));
+            ip_ok(&format!("-n {tag}n{id} link set {tag}x{id} up"));
+            ip_ok(&format!("-n {tag}n{id} link set lo up"));
+        }
     }
 
-    /// The bridge's end of a node's veth pair.
-    fn bridge_veth(&self, id: u8) -> String {
-        format!("{}v{id}", self.tag)
-    }
-
-    /// The node's end of its veth pair.
-    fn node_veth(&self, id: u8) -> String {
-        format!("{}x{id}", self.tag)
-    }
-
-    fn address(&self, id: u8) -> String {
-        format!("{}.{id}", self.subnet)
-    }
-
-    fn config(&self, id: u8) -> PathBuf {
-        self.dir.join(format!("node-{id}.toml"))
-    }
-
-    fn format(&self, id: u8) {
-        let host = self.address(id);
-        let members = (1..=NODES).map(|id| format!("\"{id}={}:7400\"", self.address(id)));
-        let members = members.collect::<Vec<_>>().join(", ");
-        let secret = self.dir.join("peer.secret");
-        std::fs::write(&secret, "known to the three of this test").unwrap();
-        let text = format!(
-            "node = {id}\ndata = {:?}\ncluster = \"{:032x}\"\nmembers = [{members}]\ncores = 1\npin = \"no\"\n\
-             native = \"{host}:7411\"\ndisk = \"300M\"\nadmin = \"{host}:7470\"\nzk = \"off\"\nplaintext = true\n\
-             peer-secret = {secret:?}\nadmin-viewers = [\"anybody\"]\n",
-            self.dir.join(format!("node-{id}")),
-            0x1a4
-        );
-        std::fs::write(self.config(id), text).unwrap();
-        let mut command = Command::new(QUORATE);
-        command.arg("format").arg("--config").arg(self.config(id)).stdout(Stdio::null());
-        assert!(command.status().unwrap().success());
-    }
-
-    fn launch(&mut self, id: u8) {
-        let log = self.dir.join(format!("node-{id}.log"));
-        let log = std::fs::File::options().create(true).append(true).open(log).unwrap();
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.namespace(id), QUORATE, "serve", "--config"]).arg(self.config(id));
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        self.children[usize::from(id) - 1] = Some(command.spawn().unwrap());
-    }
-
+    /// Describes the next step of the test, for failure messages.
     pub fn set_step(&mut self, description: impl Into<String>) {
         self.step = description.into();
     }
 
     pub fn nodes(&self) -> Vec<Node> {
-        let endpoint = |id: u8, port: u16| format!("{}:{port}", self.address(id));
-        let node = |id: u8| Node {
-            zk: None,
-            id: u64::from(id),
-            pid: self.children[usize::from(id) - 1].as_ref().map_or(0, |child| child.id() as i32),
-            native: endpoint(id, 7411),
-            admin: endpoint(id, 7470).parse::<SocketAddr>().unwrap(),
-        };
-        (1..=NODES).map(node).collect()
+        self.servers.iter().map(Server::node).collect()
     }
 
-    /// The node among `ids` that reports itself as the leader. If several do, returns the node with the highest epoch.
-    pub fn leader_among(&self, ids: &[u8]) -> Option<u8> {
-        let nodes = self.nodes().into_iter().filter(|node| ids.contains(&(node.id as u8)));
-        let leaders = nodes.filter_map(|node| {
-            let status = node.status()?;
-            (status["leader"].as_u64() == Some(node.id)).then(|| (status["epoch"].as_u64(), node.id as u8))
-        });
-        leaders.max().map(|(_, id)| id)
+    pub fn node(&self, id: u64) -> Node {
+        self.servers[id as usize - 1].node()
     }
 
-    pub fn leader(&self) -> u8 {
-        poll_until(TIMEOUT, || self.leader_among(&[1, 2, 3])).expect("a leader")
+    pub fn leader(&self) -> u64 {
+        wait_for("a leader", || leader_of(self.nodes())).id
     }
 
     /// Kills a node's process and waits until it has exited. Its namespace remains.
-    pub fn kill(&mut self, id: u8) {
-        let mut child = self.children[usize::from(id) - 1].take().expect("the process runs");
-        child.kill().and_then(|()| child.wait()).expect("a process of ours");
+    pub fn kill(&mut self, id: u64) {
+        self.servers[id as usize - 1].kill();
     }
 
-    pub fn await_ready(&self, ids: &[u8]) {
-        for id in ids {
-            let node = &self.nodes()[usize::from(*id) - 1];
-            let ready = poll_until(TIMEOUT, || node.is_ready().then_some(()));
-            ready.unwrap_or_else(|| panic!("node {id} is not ready after {TIMEOUT:?}"));
-        }
+    pub fn await_ready(&mut self) {
+        self.servers.iter_mut().for_each(Server::await_ready);
     }
 
     /// Drops everything that `from` sends to `to`. Packets from `to` still arrive.
-    pub fn drop_packets(&self, from: u8, to: u8) {
-        let (namespace, address, device) = (self.namespace(from), self.address(to), self.node_veth(from));
-        let neighbour = ["neigh", "replace", &address, "lladdr", BLACKHOLE_MAC, "nud", "permanent", "dev", &device];
-        assert!(ip(&[&["-n", &namespace][..], &neighbour].concat()));
+    pub fn drop_packets(&self, from: u64, to: u64) {
+        let Lan { tag, subnet, .. } = self;
+        ip_ok(&format!(
+            "-n {tag}n{from} neigh replace {subnet}.{to} lladdr {BLACKHOLE_MAC} nud permanent dev {tag}x{from}"
+        ));
     }
 
     /// Drops everything between these two nodes. Clients still reach both.
-    pub fn partition(&self, a: u8, b: u8) {
+    pub fn partition(&self, a: u64, b: u64) {
         self.drop_packets(a, b);
         self.drop_packets(b, a);
     }
 
     /// Disconnects a node from its peers and from clients.
-    pub fn unplug(&self, id: u8) {
-        assert!(ip(&["link", "set", &self.bridge_veth(id), "down"]));
+    pub fn unplug(&self, id: u64) {
+        ip_ok(&format!("link set {}v{id} down", self.tag));
     }
 
     /// Restores all connections.
     pub fn heal(&self) {
+        let Lan { tag, subnet, .. } = self;
         for id in 1..=NODES {
-            assert!(ip(&["link", "set", &self.bridge_veth(id), "up"]));
+            ip_ok(&format!("link set {tag}v{id} up"));
             for other in (1..=NODES).filter(|other| *other != id) {
-                let (namespace, address, device) = (self.namespace(id), self.address(other), self.node_veth(id));
-                let mut command = Command::new("ip");
-                command.args(["-n", &namespace, "neigh", "del", &address, "dev", &device]);
-                let _ = command.stderr(Stdio::null()).status(); // This fails harmlessly if the entry does not exist.
+                // This fails harmlessly if the entry does not exist.
+                run(&mut ip(&format!("-n {tag}n{id} neigh del {subnet}.{other} dev {tag}x{id}")));
             }
         }
     }
@@ -200,24 +135,25 @@ impl Lan {
 
 impl Drop for Lan {
     fn drop(&mut self) {
-        for child in self.children.iter_mut().flatten() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.servers.clear();
+        let tag = &self.tag;
         for id in 1..=NODES {
-            let _ = Command::new("ip").args(["netns", "del", &self.namespace(id)]).status();
-            let _ = Command::new("ip").args(["link", "del", &self.bridge_veth(id)]).stderr(Stdio::null()).status();
+            let _ = ip(&format!("netns del {tag}n{id}")).output();
+            let _ = ip(&format!("link del {tag}v{id}")).output();
         }
-        let _ = Command::new("ip").args(["link", "del", &format!("{}b", self.tag)]).status();
+        let _ = ip(&format!("link del {tag}b")).output();
         if std::thread::panicking() {
-            eprintln!("failed while {}; the data is kept in {}", self.step, self.dir.display());
-        } else {
-            let _ = std::fs::remove_dir_all(&self.dir);
+            eprintln!("failed while {}", self.step);
         }
     }
 }
 
-/// Runs the `ip` command with `args`, and returns whether it succeeded.
-fn ip(args: &[&str]) -> bool {
-    Command::new("ip").args(args).status().is_ok_and(|status| status.success())
+fn ip(args: &str) -> Command {
+    let mut command = Command::new("ip");
+    command.args(args.split(' '));
+    command
+}
+
+fn ip_ok(args: &str) {
+    run_ok(&mut ip(args));
 }

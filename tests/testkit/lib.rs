@@ -1,18 +1,114 @@
-//! Shared by the black-box tests: a cluster of real processes, and writers that record what was acknowledged.
+//! Helpers for tests of real `quorate` processes.
+//!
+//! [`Cluster`] runs `quorate dev`, and [`Server`] runs one `quorate serve` with the flags that a test chooses. [`writers`] and
+//! [`counters`] apply loads that check every response. Dropping a value kills its processes.
+//!
+//! Test machines are noisy, so a test should wait for a condition with [`wait_for`] and not for a fixed time.
 
+pub mod certificates;
 pub mod cluster;
+pub mod connection;
+pub mod counters;
 pub mod delay_proxy;
 pub mod digests;
+pub mod etcd;
+pub mod http;
 pub mod lan;
-pub mod pki;
-pub mod ports;
+pub mod node;
+mod ports;
+mod process;
 pub mod seccomp;
+mod server;
 pub mod slow_disk;
 pub mod small_disk;
 pub mod writers;
-pub mod zk_client;
+pub mod zk;
 
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+pub use cluster::Cluster;
+pub use node::Node;
+pub use ports::{free_offset, free_port};
+pub use process::{Process, Signal, run, run_failing, run_ok, signal};
+use quorate_tls::Socket;
+pub use server::{CLUSTER_ID, Server};
+
+/// The limit for each wait. It is generous, because it only serves to end tests that hang.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub type TlsConfig = Arc<rustls::ClientConfig>;
+
+/// The directory of the running test's build profile, such as `target/debug`.
+fn build_dir() -> PathBuf {
+    let test_program = std::env::current_exe().unwrap();
+    test_program.ancestors().nth(2).unwrap().to_owned()
+}
+
+/// The `quorate` binary that Cargo has built with the running test.
+pub fn program() -> PathBuf {
+    let program = build_dir().join("quorate");
+    assert!(program.exists(), "{} does not exist; run `cargo build` first", program.display());
+    program
+}
+
+pub fn quorate(args: &[&str]) -> Command {
+    let mut command = Command::new(program());
+    command.args(args);
+    command
+}
+
+/// A temporary directory that is kept if the test fails.
+pub struct TempDir(tempfile::TempDir);
+
+/// Creates a directory in `target/tmp`. The system's temporary directory often does not support direct I/O.
+pub fn temp_dir() -> TempDir {
+    TempDir::new_in(&build_dir().with_file_name("tmp"))
+}
+
+impl TempDir {
+    pub fn new_in(parent: &Path) -> TempDir {
+        std::fs::create_dir_all(parent).unwrap();
+        TempDir(tempfile::TempDir::with_prefix_in("test-", parent).unwrap())
+    }
+
+    pub fn keep(&mut self) {
+        self.0.disable_cleanup(true);
+    }
+
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
+        self.path().join(name)
+    }
+}
+
+impl Drop for TempDir {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.keep();
+            eprintln!("the data and the logs are kept in {}", self.path().display());
+        }
+    }
+}
+
+pub fn path_str(path: &Path) -> &str {
+    path.to_str().expect("the path is UTF-8")
+}
+
+/// Opens a blocking connection. `timeout` limits the connection attempt and each read.
+pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>, timeout: Duration) -> io::Result<Socket> {
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(timeout))?;
+    Socket::new(stream, &address.ip().to_string(), tls)
+}
 
 /// Calls `poll` until it returns `Some`. Returns `None` after `timeout`.
 pub fn poll_until<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
@@ -25,6 +121,27 @@ pub fn poll_until<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> 
             return None;
         }
         std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Calls `poll` until it returns `Some`. Panics after [`TIMEOUT`].
+#[track_caller]
+pub fn wait_for<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
+    let Some(value) = poll_until(TIMEOUT, poll) else { panic!("timed out waiting for {description}") };
+    value
+}
+
+/// Calls `condition` until it returns true. Panics after [`TIMEOUT`].
+#[track_caller]
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let is_met = poll_until(TIMEOUT, || condition().then_some(())).is_some();
+    assert!(is_met, "timed out waiting until {description}");
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, fragments: &[&str]) {
+    for fragment in fragments {
+        assert!(text.contains(fragment), "no {fragment:?} in: {text}");
     }
 }
 

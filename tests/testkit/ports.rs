@@ -5,45 +5,46 @@
 //! can still bind them with `SO_REUSEADDR`. Until the server listens, connections are refused.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::sync::Mutex;
+
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The reserving sockets. They stay open until this process exits, so that no other test gets the same ports.
 static RESERVED: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
 
+/// The first port of each listener of `quorate dev`.
+const DEV_PORTS: [u16; 7] = [2181, 2379, 7400, 7411, 7470, 8500, 8600];
+
 pub fn free_port() -> SocketAddr {
-    let (socket, port) = bind(0).expect("a port of this machine's");
-    RESERVED.lock().unwrap().push(socket);
-    (Ipv4Addr::LOCALHOST, port).into()
+    let socket = bind(0).expect("a free port");
+    let address = net::getsockname(&socket).unwrap().try_into().unwrap();
+    keep(vec![socket]);
+    address
 }
 
-/// Reserves all `ports`. If any port is in use, reserves none and returns false.
-pub fn reserve(ports: impl IntoIterator<Item = u16>) -> bool {
-    let Ok(sockets) = ports.into_iter().map(bind).collect::<io::Result<Vec<_>>>() else { return false };
-    RESERVED.lock().unwrap().extend(sockets.into_iter().map(|(socket, _)| socket));
-    true
-}
-
-fn bind(port: u16) -> io::Result<(OwnedFd, u16)> {
-    let mut addr = libc::sockaddr_in {
-        sin_family: libc::AF_INET as libc::sa_family_t,
-        sin_port: port.to_be(),
-        sin_addr: libc::in_addr { s_addr: u32::from(Ipv4Addr::LOCALHOST).to_be() },
-        sin_zero: [0; 8],
+/// Returns a port offset for which the ports of three nodes of `quorate dev` are free. They lie below the ephemeral ports.
+pub fn free_offset() -> u16 {
+    let reserve = |offset: &u16| {
+        let ports = DEV_PORTS.into_iter().flat_map(|first| first + offset..first + offset + 3);
+        ports.map(bind).collect::<io::Result<_>>().map(keep).is_ok()
     };
-    let mut length = size_of_val(&addr) as libc::socklen_t;
-    let checked = |result: libc::c_int| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) };
-    // SAFETY: every pointer refers to a live value of the length passed with it, and nothing else owns the new descriptor.
-    unsafe {
-        let socket = checked(libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0))?;
-        let socket = OwnedFd::from_raw_fd(socket);
-        // Reuse is allowed only after the port is bound, so that two processes cannot reserve the same one.
-        checked(libc::bind(socket.as_raw_fd(), (&raw const addr).cast(), length))?;
-        let (on, size) = (1 as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
-        let (level, reuse) = (libc::SOL_SOCKET, libc::SO_REUSEADDR);
-        checked(libc::setsockopt(socket.as_raw_fd(), level, reuse, (&raw const on).cast(), size))?;
-        checked(libc::getsockname(socket.as_raw_fd(), (&raw mut addr).cast(), &mut length))?;
-        Ok((socket, u16::from_be(addr.sin_port)))
-    }
+    (8_000..24_000).step_by(3).find(reserve).expect("free ports")
+}
+
+fn keep(sockets: Vec<OwnedFd>) {
+    // The reservations of all tests exceed the usual soft limit of 1,024 open files.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    RESERVED.lock().unwrap().extend(sockets);
+}
+
+fn bind(port: u16) -> io::Result<OwnedFd> {
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port))?;
+    // Reuse is allowed only after the port is bound, so that two tests cannot reserve the same one.
+    net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    Ok(socket)
 }

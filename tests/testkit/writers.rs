@@ -13,14 +13,11 @@ use std::time::{Duration, Instant};
 use quorate_base::Rng;
 use quorate_client::{Client, Config, Error, Kv, Range, Session};
 
-use super::cluster::{Node, await_agreement};
-use super::poll_until;
+use crate::node::await_agreement;
+use crate::{Node, wait_for, wait_until};
 
 /// The timeout for one request. After a timeout, the writer switches to another server.
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The timeout for reading everything back.
-const READ_BACK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One writer's record of its writes.
 #[derive(Default)]
@@ -52,13 +49,13 @@ pub struct WriterPool {
 }
 
 impl WriterPool {
-    /// Starts `writers`, spread over the servers.
-    pub fn start(servers: Vec<String>, writers: usize, seed: u64) -> WriterPool {
-        WriterPool::paced(servers, writers, seed, Duration::ZERO)
+    /// Starts `writers`, spread over the nodes.
+    pub fn start(nodes: &[Node], writers: usize, seed: u64) -> WriterPool {
+        WriterPool::paced(nodes, writers, seed, Duration::ZERO)
     }
 
     /// Like `start`, but each writer sleeps for `pause` after each request.
-    pub fn paced(servers: Vec<String>, writers: usize, seed: u64, pause: Duration) -> WriterPool {
+    pub fn paced(nodes: &[Node], writers: usize, seed: u64, pause: Duration) -> WriterPool {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
             paused: AtomicBool::new(false),
@@ -68,6 +65,7 @@ impl WriterPool {
             violation: Mutex::new(None),
             histories: (0..writers).map(|_| Mutex::new(WriteHistory::default())).collect(),
         });
+        let servers: Vec<String> = nodes.iter().map(|node| node.address("native").to_string()).collect();
         let mut seeds = Rng::new(seed);
         let spawn = |id: usize| {
             let (shared, rng, mut servers) = (shared.clone(), seeds.fork(), servers.clone());
@@ -85,12 +83,13 @@ impl WriterPool {
 
     /// Waits until a write sent after this call is acknowledged, and returns the time taken. Skips one acknowledgement per
     /// writer, because those may already have been in flight.
-    pub fn time_to_ack(&self, limit: Duration) -> Duration {
+    pub fn time_to_ack(&self) -> Duration {
         let (before, start) = (self.acks(), Instant::now());
-        let elapsed =
-            poll_until(limit, || (self.acks() > before + self.shared.histories.len() as u64).then(|| start.elapsed()));
-        self.check();
-        elapsed.unwrap_or_else(|| panic!("no write was acknowledged within {limit:?}"))
+        wait_until("a write is acknowledged", || {
+            self.check();
+            self.acks() > before + self.shared.histories.len() as u64
+        });
+        start.elapsed()
     }
 
     /// Runs `work` while the writers send no new requests.
@@ -110,7 +109,7 @@ impl WriterPool {
     /// Stops the writers and returns their histories.
     pub fn finish(mut self) -> Vec<WriteHistory> {
         self.shared.stop.store(true, Ordering::SeqCst);
-        self.threads.drain(..).for_each(|thread| thread.join().expect("writers report, they do not panic"));
+        self.threads.drain(..).for_each(|thread| thread.join().expect("a writer has panicked"));
         self.check();
         let (acks, reads) = (self.acks(), self.shared.reads.load(Ordering::SeqCst));
         assert!(acks > 0 && reads > 0, "nothing was tested: {acks} writes acknowledged, {reads} reads checked");
@@ -271,14 +270,13 @@ pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
     await_agreement(nodes);
     let mut first: Option<Vec<Kv>> = None;
     for node in nodes {
-        let mut client = poll_until(READ_BACK_TIMEOUT, || Client::connect(Config::new([node.native.clone()])).ok())
-            .expect("a node that is ready");
+        let mut client = node.client();
         let all_keys = Range { key: b"\0".to_vec(), end: b"\0".to_vec(), ..Range::default() };
         // Retry, because a stalled machine causes elections, during which reads fail.
-        let linearizable = poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("a quorum");
+        let linearizable = wait_for("a linearizable read", || client.range(all_keys.clone()).ok());
         client.local_reads(true);
-        let local = poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("its own state");
-        assert!(linearizable.kvs == local.kvs, "node {}'s own state is not what the cluster says", node.id);
+        let local = wait_for("a local read", || client.range(all_keys.clone()).ok());
+        assert!(linearizable.kvs == local.kvs, "the local state of node {} differs from a linearizable read", node.id);
         audit_node(&local.kvs, histories);
         assert!(*first.get_or_insert(local.kvs.clone()) == local.kvs, "node {} holds another state", node.id);
     }

@@ -1,87 +1,127 @@
-//! A client of ZooKeeper's protocol on a plain socket.
+//! A blocking ZooKeeper client. Its methods return `None` if the connection fails.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_realms::tree::acl::OPEN;
 use quorate_realms::tree::jute::Write as _;
+use quorate_realms::tree::ops::op;
+use quorate_tls::Socket;
 
-/// The timeout for one response.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::TlsConfig;
+
+/// The timeout for one response, and for the session.
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+const EVENT_XID: i32 = -1;
+const ALL_PERMISSIONS: i32 = 31;
 
 pub struct ZkClient {
-    stream: TcpStream,
-    xid: i32,
+    pub socket: Socket,
+    sent: i32,
+    received: i32,
     /// The type and path of each event so far.
     pub events: Vec<(i32, String)>,
 }
 
 impl ZkClient {
-    /// Opens a new session. Returns `None` if the connection or the handshake fails.
-    pub fn connect(addr: SocketAddr) -> Option<ZkClient> {
-        let stream = TcpStream::connect(addr).ok()?;
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut client = ZkClient { stream, xid: 0, events: Vec::new() };
-        let mut connect = Vec::new();
-        connect.put_i32(0);
-        connect.put_i64(0);
-        connect.put_i32(30_000);
-        connect.put_i64(0);
-        connect.put_bytes(&[0; 16]);
-        client.send(&connect)?;
-        client.read_frame().map(|_| client)
+    /// Opens a new session.
+    pub fn connect(address: SocketAddr) -> Option<ZkClient> {
+        ZkClient::connect_with(address, None)
     }
 
-    pub fn into_stream(self) -> TcpStream {
-        self.stream
+    pub fn connect_with(address: SocketAddr, tls: Option<&TlsConfig>) -> Option<ZkClient> {
+        let socket = crate::connect(address, tls, TIMEOUT).ok()?;
+        let mut client = ZkClient { socket, sent: 0, received: 0, events: Vec::new() };
+        let mut request = Vec::new();
+        request.put_i32(0); // The protocol version.
+        request.put_i64(0); // The last zxid.
+        request.put_i32(TIMEOUT.as_millis() as i32);
+        request.put_i64(0); // A new session.
+        request.put_bytes(&[0; 16]);
+        client.write_frame(&request)?;
+        let session_id = &client.read_frame()?[8..16];
+        (session_id != [0; 8]).then_some(client)
     }
 
-    fn send(&mut self, frame: &[u8]) -> Option<()> {
-        self.stream.write_all(&[&(frame.len() as u32).to_be_bytes(), frame].concat()).ok()
+    fn write_frame(&mut self, frame: &[u8]) -> Option<()> {
+        self.socket.write_all(&[&(frame.len() as u32).to_be_bytes(), frame].concat()).ok()
     }
 
     fn read_frame(&mut self) -> Option<Vec<u8>> {
         let mut length = [0; 4];
-        self.stream.read_exact(&mut length).ok()?;
+        self.socket.read_exact(&mut length).ok()?;
         let mut frame = vec![0; u32::from_be_bytes(length) as usize];
-        self.stream.read_exact(&mut frame).ok()?;
+        self.socket.read_exact(&mut frame).ok()?;
         Some(frame)
     }
 
-    /// Sends a request. Returns the response's error code and record, or `None` if the connection fails.
-    pub fn call(&mut self, code: i32, record: &[u8]) -> Option<(i32, Vec<u8>)> {
-        self.xid += 1;
-        let header = [self.xid.to_be_bytes(), code.to_be_bytes()].concat();
-        self.send(&[&header, record].concat())?;
+    pub fn send(&mut self, opcode: i32, record: &[u8]) -> Option<()> {
+        self.sent += 1;
+        self.write_frame(&[&self.sent.to_be_bytes()[..], &opcode.to_be_bytes(), record].concat())
+    }
+
+    /// Returns the error code and the record of the next response.
+    pub fn receive(&mut self) -> Option<(i32, Vec<u8>)> {
         loop {
             let frame = self.read_frame()?;
             let int_at = |offset: usize| i32::from_be_bytes(frame[offset..offset + 4].try_into().unwrap());
-            if int_at(0) == -1 {
-                self.events.push((int_at(16), String::from_utf8_lossy(&frame[28..]).into_owned()));
+            if int_at(0) == EVENT_XID {
+                self.events.push((int_at(16), data_of(&frame[24..])));
                 continue;
             }
-            assert_eq!(int_at(0), self.xid, "answers come in order");
+            self.received += 1;
+            assert_eq!(int_at(0), self.received, "responses arrive in order");
             return Some((int_at(12), frame[16..].to_vec()));
         }
     }
 
-    pub fn create(&mut self, path: &str, data: &str) -> Option<i32> {
-        let mut record = Vec::new();
-        record.put_bytes(path.as_bytes());
-        record.put_bytes(data.as_bytes());
-        record.extend_from_slice(quorate_realms::tree::acl::OPEN);
-        record.put_i32(0);
-        self.call(1, &record).map(|(error, _)| error)
+    pub fn call(&mut self, opcode: i32, record: &[u8]) -> Option<(i32, Vec<u8>)> {
+        self.send(opcode, record)?;
+        self.receive()
     }
 
-    /// Returns the node's data as text, or the error code.
+    /// Logs in with the scheme `digest`. Returns the error code.
+    pub fn log_in(&mut self, name: &str, password: &str) -> Option<i32> {
+        let record = [vec![0; 4], string("digest"), string(&format!("{name}:{password}"))].concat();
+        Some(self.call(op::AUTH, &record)?.0)
+    }
+
+    /// Creates a persistent znode that all clients may use. Returns the error code.
+    pub fn create(&mut self, path: &str, data: &str) -> Option<i32> {
+        Some(self.call(op::CREATE, &create_record(path, data, OPEN))?.0)
+    }
+
+    /// Returns the znode's data as text, or the error code.
     pub fn get(&mut self, path: &str, watch: bool) -> Option<Result<String, i32>> {
-        let mut record = Vec::new();
-        record.put_bytes(path.as_bytes());
-        record.put_bool(watch);
-        let (error, body) = self.call(4, &record)?;
+        let (error, body) = self.call(op::GET_DATA, &record(path, &[watch.into()]))?;
         Some(if error == 0 { Ok(data_of(&body)) } else { Err(error) })
     }
+}
+
+/// Encodes a string with its length.
+pub fn string(text: &str) -> Vec<u8> {
+    record(text, &[])
+}
+
+/// Encodes a request that has a path and then other fields.
+pub fn record(path: &str, rest: &[u8]) -> Vec<u8> {
+    [&(path.len() as i32).to_be_bytes(), path.as_bytes(), rest].concat()
+}
+
+pub fn create_record(path: &str, data: &str, acl: &[u8]) -> Vec<u8> {
+    record(path, &[&string(data), acl, &[0; 4]].concat())
+}
+
+/// Encodes a `setData` request for any version.
+pub fn set_record(path: &str, data: &str) -> Vec<u8> {
+    record(path, &record(data, &(-1i32).to_be_bytes()))
+}
+
+/// Encodes an ACL that grants all permissions to one id.
+pub fn acl(scheme: &str, id: &str) -> Vec<u8> {
+    [[1, ALL_PERMISSIONS].map(i32::to_be_bytes).concat(), string(scheme), string(id)].concat()
 }
 
 /// Decodes the length-prefixed data at the start of a response record.

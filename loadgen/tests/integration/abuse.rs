@@ -1,13 +1,12 @@
 //! Runs each kind of attack against three quorate nodes and checks that well-behaved clients are unaffected. A failed attempt is
 //! retried, because a busy machine can cause a spurious failure, whereas a harmful attack fails every time.
 
-mod support;
-
-use std::process::{Command, ExitCode, Output};
+use std::process::{Command, Output};
 
 use serde_json::Value;
-use support::cluster::{self, Cluster};
-use support::{LOADGEN, NullServer};
+use testkit::Cluster;
+
+use crate::{LOADGEN, NullServer};
 
 const ATTEMPTS: usize = 3;
 
@@ -34,15 +33,15 @@ fn run_abuse(target_args: &[&str], flags: &str) -> Output {
 fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), String> {
     let mut last_failure = String::new();
     for _ in 0..ATTEMPTS {
-        cluster.await_ready()?;
-        let file = cluster.cluster_file();
+        cluster.await_ready(&[1, 2, 3]);
+        let file = cluster.file();
         let output = run_abuse(&["--target", target, "--cluster", file.to_str().expect("text")], flags);
         let stderr = String::from_utf8_lossy(&output.stderr);
         let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}: {stderr}"))?;
         let report = &result["abuse"];
         println!("{target} {flags}: {} {}", report["attack"], report["servers"]);
         if report["attack"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
-            return Err(format!("the attack did not run: {report}"));
+            return Err(format!("the attack opened too few connections: {report}"));
         }
         // Exit code 5 means that the client sent late, which does not matter here.
         if matches!(output.status.code(), Some(0 | 5)) {
@@ -54,48 +53,33 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), Stri
 }
 
 /// Checks that a server stall of 1.5 s is reported as a violation, even though the attack did not cause it.
-fn stall_is_reported() -> Result<(), String> {
+#[test]
+fn stall_is_reported() {
     let null_server = NullServer::start_with("zk", &["--stall-at", "2.5", "--stall-ms", "1500"]);
     let flags = "--kind idle --attack-conns 20 --timeout-ms 1000";
     let output = run_abuse(&["--target", "zk", "--servers", &null_server.1], flags);
-    let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
+    let result: Value = serde_json::from_slice(&output.stdout).expect("a JSON report");
     let violation = result["abuse"]["violations"][0].as_str().unwrap_or_default();
     let is_reported = output.status.code() == Some(1) && violation.contains("requests of well-behaved clients failed");
-    if is_reported { Ok(()) } else { Err(format!("{:?}: {}", output.status, result["abuse"])) }
+    assert!(is_reported, "{:?}: {}", output.status, result["abuse"]);
 }
 
-fn remote_server_is_rejected() -> Result<(), String> {
+#[test]
+fn remote_server_is_rejected() {
     let output = run_abuse(&["--target", "etcd", "--servers", "192.0.2.1:2379"], "--kind flood");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let is_rejected = output.status.code() == Some(2) && stderr.contains("--allow-remote");
-    if is_rejected { Ok(()) } else { Err(stderr.into_owned()) }
+    assert!(output.status.code() == Some(2) && stderr.contains("--allow-remote"), "{stderr}");
 }
 
-fn main() -> ExitCode {
-    if let Some(exit_code) = cluster::run_if_node() {
-        return exit_code;
-    }
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    if args.iter().any(|arg| arg == "--list") {
-        return ExitCode::SUCCESS;
-    }
-    // Run only the attacks whose flags contain the filter.
-    let filter = args.first().filter(|arg| !arg.starts_with('-')).map_or("", String::as_str);
-    let cluster = Cluster::start();
-    let mut failures = Vec::new();
-    let mut record = |name: &str, result: Result<(), String>| {
-        println!("{name}: {}", result.as_ref().map_or("WRONG", |()| "ok"));
-        failures.extend(result.err().map(|error| format!("{name}: {error}")));
-    };
+#[test]
+#[ignore = "slow: runs twelve attacks of six seconds"]
+fn quorate_withstands_each_attack() {
+    let (cluster, mut failures) = (Cluster::start(), Vec::new());
     for target in ["native", "zk"] {
-        for flags in ATTACKS.iter().filter(|flags| flags.contains(filter)) {
-            record(&format!("{target} {flags}"), check_attack(&cluster, target, flags));
+        for flags in ATTACKS {
+            failures
+                .extend(check_attack(&cluster, target, flags).err().map(|error| format!("{target} {flags}: {error}")));
         }
     }
-    if filter.is_empty() {
-        record("a stall is harm", stall_is_reported());
-        record("only on this machine", remote_server_is_rejected());
-    }
-    failures.iter().for_each(|error| eprintln!("{error}"));
-    if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    assert!(failures.is_empty(), "{failures:#?}");
 }

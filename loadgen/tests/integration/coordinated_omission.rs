@@ -1,13 +1,12 @@
 //! Coordinated omission: a stall of one second in a window of ten must show in the latencies of all operations that were
 //! due during it.
 
-mod support;
-
 use std::process::{Command, Stdio};
 use std::thread;
 
 use serde_json::Value;
-use support::{LOADGEN, NullServer};
+
+use crate::{LOADGEN, NullServer};
 
 fn run(server: &str, flags: &str) -> Value {
     let output = Command::new(LOADGEN)
@@ -22,6 +21,7 @@ fn run(server: &str, flags: &str) -> Value {
 /// The test always asserts the lower bounds, which a client with coordinated omission would miss. A busy machine adds its own
 /// stalls, so the upper bounds apply only if a concurrent control run against a healthy server saw no stall.
 #[test]
+#[ignore = "slow: measures for 10 to 30 seconds"]
 fn open_loop_latency_includes_the_full_stall() {
     const LOAD_FLAGS: &str = "--rate 2000 --conns 8 --depth 16 --keys 100 --secs 10 --warmup 0";
     let metrics = |result: &Value| {

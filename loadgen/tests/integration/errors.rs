@@ -1,15 +1,15 @@
 //! Checks that every failure produces a clear message and the documented exit code, and that no measurements are lost.
 
-mod support;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use support::{LOADGEN, NullServer, TIMEOUT};
+use testkit::{TIMEOUT, poll_until};
+
+use crate::{LOADGEN, NullServer};
 
 fn command(target: &str, server: &str, flags: &str) -> Command {
     let mut command = Command::new(LOADGEN);
@@ -95,11 +95,11 @@ fn a_protocol_version_mismatch_is_reported() {
 fn measurements_are_kept_when_the_server_dies() {
     let folder = tempfile::tempdir().expect("scratch");
     let results = folder.path().join("run");
-    let mut null_server = NullServer::start("zk");
+    let null_server = NullServer::start("zk");
     let mut command = command("zk", &null_server.1, "--secs 5 --check --timeout-ms 1000");
     let child = command.arg("--results").arg(&results).spawn().expect("loadgen runs");
     null_server.await_load();
-    null_server.0.kill().expect("it ran");
+    drop(null_server);
     let output = child.wait_with_output().expect("the run ends");
     // Exit code 1 is acceptable, because a null server's history cannot pass the check.
     assert!(matches!(output.status.code(), Some(1 | 4)), "{output:?}");
@@ -159,10 +159,7 @@ fn server_death_during_preload_ends_the_run() {
     let mut child = command("consul", &null_server.1, flags).spawn().expect("loadgen runs");
     null_server.await_load();
     drop(null_server);
-    let start = Instant::now();
-    while child.try_wait().expect("ours").is_none() && start.elapsed() < TIMEOUT {
-        thread::sleep(Duration::from_millis(50));
-    }
+    poll_until(TIMEOUT, || child.try_wait().expect("a child process"));
     let _ = child.kill();
     assert_output(&child.wait_with_output().expect("the run ends"), 3, &["could not be", "refused"]);
 }
@@ -176,7 +173,7 @@ fn an_interrupt_keeps_what_was_measured() {
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
     let output = child.wait_with_output().expect("the run ends");
-    assert_output(&output, 4, &["it was ended after", "of 30 s"]);
+    assert_output(&output, 4, &["was interrupted after", "of 30 s"]);
     let result = json(&output);
     assert!(result["ops_per_s"].as_f64().expect("a number") > 100.0);
     // The result reports the actual duration, not the planned 30 s.
@@ -193,6 +190,7 @@ fn unwritable_folder_is_rejected_before_the_load() {
 
 /// The full disk is a 12 KiB tmpfs in a private mount namespace.
 #[test]
+#[ignore = "needs root or user namespaces"]
 fn results_are_printed_when_the_disk_is_full() {
     let script = |dir: &str, server: &str| {
         format!(
@@ -204,10 +202,6 @@ fn results_are_printed_when_the_disk_is_full() {
     let dir = folder.path().display().to_string();
     let shell =
         |line: &str| Command::new("unshare").args(["--user", "--map-root-user", "--mount", "sh", "-c", line]).output();
-    if !shell(&format!("mount -t tmpfs none {dir}")).is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: no namespace with a disk of its own can be had here");
-        return;
-    }
     let null_server = NullServer::start("zk");
     let output = shell(&script(&dir, &null_server.1)).expect("a shell");
     assert_output(&output, 4, &["No space left", "not saved completely"]);
@@ -246,5 +240,5 @@ fn a_single_run_folder_is_distinguished_from_a_report_folder() {
     let folder = tempfile::tempdir().expect("scratch");
     fs::write(folder.path().join("result.json"), "{}").expect("written");
     let output = Command::new(LOADGEN).arg("report").arg(folder.path()).output().expect("loadgen runs");
-    assert_output(&output, 2, &["is one run's", "scripts/bench published"]);
+    assert_output(&output, 2, &["contains a single run", "series.json"]);
 }

@@ -1,11 +1,9 @@
 //! Checks that the committed tables match their raw files, and that no result file contains local paths.
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use support::{LOADGEN, NullServer};
+use crate::{LOADGEN, NullServer};
 
 #[test]
 fn committed_tables_match_the_raw_files() {

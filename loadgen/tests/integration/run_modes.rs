@@ -1,10 +1,8 @@
 //! Tests multi-process runs, phases, the rate ladder and comparisons against null servers.
 
-mod support;
-
 use std::process::{Command, Output};
 
-use support::{LOADGEN, NullServer};
+use crate::{LOADGEN, NullServer};
 
 fn run(target: &str, server: &str, flags: &str) -> Output {
     let args = ["run", "--json", "--warmup", "0", "--keys", "100", "--target", target, "--servers", server];
@@ -106,7 +104,7 @@ fn compare_results_can_be_reported() {
         let null_server = NullServer::start(protocol);
         let file = scratch.path().join(format!("{protocol}.json"));
         let cluster =
-            serde_json::json!({ "nodes": [{ "id": 1, "pid": (null_server.0.id()), protocol: (null_server.1) }] });
+            serde_json::json!({ "nodes": [{ "id": 1, "pid": (null_server.0.pid()), protocol: (null_server.1) }] });
         std::fs::write(&file, cluster.to_string()).expect("written");
         (null_server, format!("{protocol}={}", file.display()))
     });

@@ -1,13 +1,12 @@
 //! Tests the static site, generated both from small synthetic results and from the committed results.
 
-mod support;
-
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use serde_json::{Value, json};
-use support::LOADGEN;
+
+use crate::LOADGEN;
 
 const PAGES: [&str; 5] = ["index", "latency", "connections", "state", "failover"];
 

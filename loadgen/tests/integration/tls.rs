@@ -1,30 +1,18 @@
 //! Tests runs through a TLS proxy in front of a null server, and the errors for untrusted certificates.
 
-mod support;
-
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use quorate_tls::{Credentials, TlsOptions};
 use rustls::{ServerConfig, ServerConnection};
-use support::{LOADGEN, NullServer};
+use testkit::certificates::Authority;
 
-/// Issues certificates for 127.0.0.1 with openssl. Returns false if openssl is missing or fails.
-fn issue_certificates(dir: &Path) -> bool {
-    let script = "set -e
-        openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=ca
-        openssl req -x509 -newkey rsa:2048 -nodes -keyout x.key -out other.pem -days 2 -subj /CN=other
-        openssl req -newkey rsa:2048 -nodes -keyout key.pem -out csr.pem -subj /CN=server
-        echo subjectAltName=IP:127.0.0.1 >names
-        openssl x509 -req -in csr.pem -CA ca.pem -CAkey ca.key -CAcreateserial -out cert.pem -days 2 -extfile names";
-    let result = Command::new("sh").args(["-c", script]).current_dir(dir).stderr(Stdio::null()).status();
-    result.is_ok_and(|status| status.success())
-}
+use crate::{LOADGEN, NullServer};
 
 /// Starts a TLS-terminating proxy and returns its address. Each connection has a thread that polls both sides in turn.
 fn spawn_tls_proxy(config: Arc<ServerConfig>, backend_address: String) -> String {
@@ -84,13 +72,10 @@ fn run(target: &str, server: &str, flags: &[&str]) -> Output {
 fn every_protocol_goes_through_tls() {
     let folder = tempfile::tempdir().expect("scratch");
     let dir = folder.path();
-    if !issue_certificates(dir) {
-        eprintln!("skipped: no openssl here");
-        return;
-    }
+    let [authority, _] = ["ours", "other"].map(|name| Authority::new(dir, name));
+    let server = authority.issue("server", "/CN=server", &["127.0.0.1"], 2);
     let path_of = |name: &str| dir.join(name).display().to_string();
-    let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|name| dir.join(name));
-    let paths = TlsOptions { cert, key, ca: Some(ca), ..TlsOptions::default() };
+    let paths = TlsOptions { cert: server.cert, key: server.key, ca: Some(authority.ca), ..TlsOptions::default() };
     let credentials = Credentials::load(&paths).expect("good certificates");
     for protocol in ["zk", "native", "etcd", "consul"] {
         let null_server = NullServer::start(protocol);
@@ -101,18 +86,18 @@ fn every_protocol_goes_through_tls() {
 
         // Use values larger than a TLS record, so that a response spans several records.
         let output =
-            run(protocol, &server, &["--tls-ca", &path_of("ca.pem"), "--reads", "50", "--value-size", "20000"]);
+            run(protocol, &server, &["--tls-ca", &path_of("ours/ca.pem"), "--reads", "50", "--value-size", "20000"]);
         assert_eq!(output.status.code(), Some(0), "{protocol}: {}", stderr(&output));
         let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert!(json["ops"].as_u64() > Some(0) && json["errors"] == 0, "{protocol}: {json}");
         assert_eq!((&json["plan"]["tls"], &json["plan"]["authenticated"]), (&true.into(), &false.into()));
 
-        let output = run(protocol, &server, &["--tls-ca", &path_of("other.pem")]);
+        let output = run(protocol, &server, &["--tls-ca", &path_of("other/ca.pem")]);
         assert_eq!(output.status.code(), Some(3));
         assert!(stderr(&output).contains("unknown CA"), "{protocol}: {}", stderr(&output));
-        let output = run(protocol, &server, &["--tls-ca", &path_of("ca.pem"), "--tls-name", "example.org"]);
+        let output = run(protocol, &server, &["--tls-ca", &path_of("ours/ca.pem"), "--tls-name", "example.org"]);
         assert_eq!(output.status.code(), Some(3), "{protocol}: {}", stderr(&output));
-        let output = run(protocol, &server, &["--tls-ca", &path_of("key.pem")]);
+        let output = run(protocol, &server, &["--tls-ca", &path_of("ours/server.key")]);
         assert_eq!(output.status.code(), Some(2), "{protocol}: {}", stderr(&output));
     }
 }

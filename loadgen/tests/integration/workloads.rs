@@ -1,18 +1,16 @@
 //! Runs every workload of `loadgen list` for one second against three quorate nodes or a null server, and checks its request mix.
-//! Speed is not checked, so the test also passes on a slow machine. It has a custom harness because the test binary also acts as
-//! the server.
-
-mod support;
+//! Speed is not checked, so the test also passes on a slow machine. `QUORATE_CASE` selects workloads by name.
 
 use std::collections::BTreeSet;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
 
 use serde_json::Value;
-use support::cluster::{self, Cluster};
-use support::{LOADGEN, NullServer};
+use testkit::{Cluster, Node, program};
+
+use crate::{LOADGEN, NullServer};
 
 /// Errors that a slow machine causes.
 const SLOW_ERRORS: [&str; 2] = ["not sent at the end", "unanswered at the end"];
@@ -296,17 +294,42 @@ enum CaseError {
     Failed(String),
 }
 
+/// Splits `flags` into arguments and replaces placeholders such as RESTART with shell commands.
+fn expand_flags(cluster: &Cluster, flags: &str) -> Vec<String> {
+    let (program, dir) = (program().display().to_string(), cluster.dir.path().display());
+    let expand = |word: &str| match word {
+        "RESTART" => format!("{program} dev restart $LOADGEN_NODE --data {dir}"),
+        "RESTART-ALL" => format!("for id in 1 2 3; do {program} dev restart $id --data {dir} & done; wait"),
+        "REJOIN" => format!("{}/../scripts/rejoin {dir} $LOADGEN_NODE {program}", env!("CARGO_MANIFEST_DIR")),
+        "SNAPSHOT" => format!("rm -f {dir}/saved && {program} snapshot save --cluster {dir}/cluster.json {dir}/saved"),
+        other => other.into(),
+    };
+    flags.split_whitespace().map(expand).collect()
+}
+
+/// Returns each node's count of lost leaders. The boot count is included because a restart resets that counter.
+fn leaderless_counters(cluster: &Cluster) -> Vec<String> {
+    let pages: String = cluster.nodes().iter().map(Node::metrics).collect();
+    let is_selected =
+        |line: &&str| line.starts_with("quorate_edge_leader_losses_total") || line.starts_with("quorate_boot_count ");
+    pages.lines().filter(is_selected).map(str::to_string).collect()
+}
+
+fn restart_dead_nodes(cluster: &Cluster) {
+    cluster.nodes().iter().filter(|node| !node.is_running()).for_each(|node| cluster.restart(node.id));
+}
+
 /// Runs a case, with retries. On a busy machine, a node may lose its leader and disconnect its clients. If the nodes' counters
 /// confirm that, the case is retried with new keys. A run without any response is retried with a longer duration. Any other error
 /// fails the case.
 fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> {
     let (mut errors, mut secs) = (Vec::new(), 1);
     for attempt in 0..ATTEMPTS {
-        cluster.await_ready()?;
-        let counters_before = cluster.leaderless_counters();
+        cluster.await_ready(&[1, 2, 3]);
+        let counters_before = leaderless_counters(cluster);
         let reason = match run_case_once(case, attempt, secs, cluster, consul) {
             Ok(()) => return Ok(()),
-            Err(CaseError::LeaderLost(reason)) if cluster.leaderless_counters() != counters_before => {
+            Err(CaseError::LeaderLost(reason)) if leaderless_counters(cluster) != counters_before => {
                 format!("a leader was lost: {reason}")
             }
             Err(CaseError::NoResponse(reason)) if secs < 32 => {
@@ -320,7 +343,7 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> 
         println!("{:<22} again, after try {}: {reason}", case.name, attempt + 1);
         errors.push(reason);
         if case.injects_fault {
-            cluster.restart_dead_nodes();
+            restart_dead_nodes(cluster);
         }
     }
     Err(errors.join("; "))
@@ -338,9 +361,9 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
     command.args(["--target", target, "--prefix", &format!("{prefix}{}-{attempt}/k", case.name)]);
     match case.door {
         NullConsul => command.args(["--servers", consul]),
-        _ => command.arg("--cluster").arg(cluster.cluster_file()),
+        _ => command.arg("--cluster").arg(cluster.file()),
     };
-    let output = command.args(cluster.expand_flags(case.flags)).output().expect("loadgen starts");
+    let output = command.args(expand_flags(cluster, case.flags)).output().expect("loadgen starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_leaderless = |text: &str| LEADERLESS_ERRORS.iter().any(|message| text.contains(message));
     let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| {
@@ -366,17 +389,17 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
     })
 }
 
-fn listed_workloads() -> BTreeSet<String> {
-    let output = Command::new(LOADGEN).arg("list").output().expect("loadgen starts");
-    let text = String::from_utf8(output.stdout).expect("text");
-    let names = text.lines().filter(|line| !line.starts_with(' '));
-    names.map(str::to_string).collect()
+#[test]
+fn each_listed_workload_has_a_case() {
+    let text = testkit::run_ok(Command::new(LOADGEN).arg("list"));
+    let listed: BTreeSet<&str> = text.lines().filter(|line| !line.starts_with(' ')).collect();
+    assert_eq!(listed, CASES.iter().map(|case| case.name).collect());
 }
 
-/// Runs the cases whose name contains `filter` and returns the failures.
-fn run(filter: &str) -> Vec<String> {
-    let cases: BTreeSet<String> = CASES.iter().map(|case| case.name.to_string()).collect();
-    assert_eq!(listed_workloads(), cases, "each workload of the list has its case here");
+#[test]
+#[ignore = "slow: runs 70 workloads, and needs curl and jq"]
+fn each_workload_has_its_request_mix() {
+    let filter = &std::env::var("QUORATE_CASE").unwrap_or_default();
     let (cluster, consul) = (Cluster::start(), NullServer::start("consul"));
     let failures = Mutex::new(Vec::new());
     let check = |case: &Case| {
@@ -386,7 +409,7 @@ fn run(filter: &str) -> Vec<String> {
             "{:<22} {:>5} ms {}",
             case.name,
             start.elapsed().as_millis(),
-            result.as_ref().map_or("WRONG", |()| "ok")
+            result.as_ref().map_or("failed", |()| "ok")
         );
         if let Err(reason) = result {
             failures.lock().expect("the mutex is not poisoned").push(format!("{}: {reason}", case.name));
@@ -411,21 +434,8 @@ fn run(filter: &str) -> Vec<String> {
     });
     for case in select_cases(true) {
         check(case);
-        cluster.restart_dead_nodes();
+        restart_dead_nodes(&cluster);
     }
-    failures.into_inner().expect("the mutex is not poisoned")
-}
-
-fn main() -> ExitCode {
-    if let Some(exit_code) = cluster::run_if_node() {
-        return exit_code;
-    }
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let filter = args.first().filter(|arg| !arg.starts_with('-')).map_or("", String::as_str);
-    if args.iter().any(|arg| arg == "--list") {
-        return ExitCode::SUCCESS;
-    }
-    let failures = run(filter);
-    failures.iter().for_each(|reason| eprintln!("{reason}"));
-    if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let failures = failures.into_inner().expect("the mutex is not poisoned");
+    assert!(failures.is_empty(), "{failures:#?}");
 }

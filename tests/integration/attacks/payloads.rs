@@ -7,15 +7,21 @@ use std::time::{Duration, Instant};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
 use quorate_wire::client::GrpcClient;
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_frame_header};
 use quorate_wire::protobuf::put_number;
 use serde_json::json;
+use testkit::connection::consul_request;
+use testkit::etcd::{LOGIN, PUT, RANGE, encode_pair};
+use testkit::zk::{ZkClient, record};
 
-use crate::clients::{LOGIN, PUT, RANGE, SECRET, USER_ADD, encode_pair, http_request, multi, record};
-use crate::support::zk_client::ZkClient;
+pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
+
+/// The secret of Consul's management token.
+pub const SECRET: &str = "5d1c2f0e-7b1a-4c55-9f3e-0a6b8c4d2e10";
 
 pub struct Attack {
     pub name: &'static str,
@@ -34,7 +40,7 @@ impl Attack {
         while Instant::now() < deadline {
             let next_at = Instant::now() + Duration::from_secs(1) / self.rate;
             let stream = match self.door {
-                "zk" => ZkClient::connect(addr).map(ZkClient::into_stream),
+                "zk" => ZkClient::connect(addr).map(|client| client.socket.stream().try_clone().unwrap()),
                 _ => TcpStream::connect_timeout(&addr, Duration::from_secs(1)).ok(),
             };
             if let Some(mut stream) = stream {
@@ -89,6 +95,17 @@ fn zk_request(code: i32, record: &[u8]) -> Vec<u8> {
     [&[record.len() as i32 + 8, 1, code].map(i32::to_be_bytes).concat(), record].concat()
 }
 
+pub fn multi(parts: impl IntoIterator<Item = (i32, Vec<u8>)>) -> Vec<u8> {
+    let mut out = Vec::new();
+    for (code, record) in parts.into_iter().chain([(-1, Vec::new())]) {
+        out.put_i32(code);
+        out.put_bool(code == -1);
+        out.put_i32(-1);
+        out.extend(record);
+    }
+    out
+}
+
 pub fn all(token: &[u8]) -> Vec<Attack> {
     let doors = [("etcd", etcd_attacks(token)), ("consul", consul_attacks()), ("zk", zookeeper_attacks())];
     let to_attacks = |(door, list): (_, AttackSpecs)| {
@@ -136,15 +153,15 @@ fn consul_attacks() -> AttackSpecs {
     let nested_json = format!(r#"[{{"X":{}{}0{}}}]"#, "[".repeat(120), "0,".repeat(100_000), "]".repeat(120));
     let blocking_query = "GET /v1/kv/key?index=999999999&wait=60s";
     vec![
-        ("huge registration", 5, http_request("PUT /v1/catalog/register", SECRET, &node.to_string())),
-        ("long query name", 5, http_request("POST /v1/query", SECRET, &query.to_string())),
-        ("reading transaction", 2, http_request("PUT /v1/txn", SECRET, &tree_txn("big/", "get-tree"))),
-        ("writing transaction", 2, http_request("PUT /v1/txn", SECRET, &tree_txn("big/", "set"))),
-        ("denied transaction", 5, http_request("PUT /v1/txn", "", &tree_txn("many/", "set"))),
-        ("pretty", 2, http_request("POST /v1/internal/acl/authorize?pretty", "", &nested_json)),
-        ("template", 5, http_request(&format!("GET /v1/query/{}/execute", "t".repeat(10_000)), "", "")),
-        ("parked queries", 30, http_request(blocking_query, SECRET, &"x".repeat(200_000))),
-        ("unread values", 10, http_request("GET /v1/kv/big/0", SECRET, "").repeat(10_000)),
+        ("huge registration", 5, consul_request("PUT /v1/catalog/register", SECRET, &node.to_string())),
+        ("long query name", 5, consul_request("POST /v1/query", SECRET, &query.to_string())),
+        ("reading transaction", 2, consul_request("PUT /v1/txn", SECRET, &tree_txn("big/", "get-tree"))),
+        ("writing transaction", 2, consul_request("PUT /v1/txn", SECRET, &tree_txn("big/", "set"))),
+        ("denied transaction", 5, consul_request("PUT /v1/txn", "", &tree_txn("many/", "set"))),
+        ("pretty", 2, consul_request("POST /v1/internal/acl/authorize?pretty", "", &nested_json)),
+        ("template", 5, consul_request(&format!("GET /v1/query/{}/execute", "t".repeat(10_000)), "", "")),
+        ("parked queries", 30, consul_request(blocking_query, SECRET, &"x".repeat(200_000))),
+        ("unread values", 10, consul_request("GET /v1/kv/big/0", SECRET, "").repeat(10_000)),
     ]
 }
 

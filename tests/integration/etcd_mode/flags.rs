@@ -1,5 +1,7 @@
 //! Tests of the etcd flags and commands that few installations use.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
 use super::*;
@@ -8,28 +10,16 @@ fn get(addr: SocketAddr) -> Option<Value> {
     call(addr, None, "/v3/kv/range", json!({ "key": "YQ==" }))
 }
 
-/// Sends a request without a body to a Unix socket. Returns the response, or `None` if the connection fails.
-pub fn request_via_socket(socket: &Path, method: &str, path: &str) -> Option<String> {
-    let (mut stream, mut response) = (UnixStream::connect(socket).ok()?, String::new());
-    write!(stream, "{method} {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").ok()?;
-    stream.read_to_string(&mut response).ok().map(|_| response)
-}
-
-fn start_logging(flags: &[String], log: &Path) -> Node {
-    let mut command = Command::new(QUORATE);
-    Node(command.arg("etcd").args(flags).stderr(std::fs::File::create(log).unwrap()).spawn().unwrap())
-}
-
 /// Goal: with `--force-new-cluster`, the surviving member keeps its data and continues alone. Neither former members nor a
 /// restart with the flag still set disturb it.
 #[test]
 fn a_forced_cluster_has_the_data_and_a_new_identity() {
     let tmp = temp_dir();
     let (dir, cluster) = (tmp.path(), ["a", "b"].map(|name| (name, free_port(), free_port())));
-    let (addr, log) = (cluster[1].2, dir.join("log"));
-    let b = start_logging(&member_flags(dir, "b", &cluster, &[]), &log);
+    let (addr, log) = (cluster[1].2, dir.join("b.log"));
+    let b = start(&member_flags(dir, "b", &cluster, &[]));
     let waiting_line = format!("waiting for node 1 at localhost:{}", cluster[0].1.port());
-    wait_for("a line about the other founder", || {
+    wait_for("a log line about the other member", || {
         std::fs::read_to_string(&log).unwrap().contains(&waiting_line).then_some(())
     });
     let a = start(&member_flags(dir, "a", &cluster, &[]));
@@ -70,10 +60,9 @@ fn a_unix_socket_serves_also_after_a_kill() {
     flags.extend(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}", socket.display())));
     for _ in 0..2 {
         let _node = start(&flags);
-        wait_for("health", || {
-            request_via_socket(&socket, "GET", "/health").filter(|response| response.contains("\"true\""))
-        });
-        assert!(request_via_socket(&socket, "GET", "/debug/vars").unwrap().contains("StateLeader"));
+        let request = |call| Some(http::request_on(UnixStream::connect(&socket).ok()?, call, "", b"")?.text());
+        wait_for("a healthy node", || request("GET /health").filter(|body| body.contains("\"true\"")));
+        assert_contains(&request("GET /debug/vars").unwrap(), &["StateLeader"]);
     }
 }
 
@@ -91,10 +80,8 @@ fn idle_tokens_expire_and_streams_are_limited() {
     let log_in = enable_auth(addr, None);
     let (used, idle) = (log_in(), log_in());
     let is_accepted = |token: &str| {
-        let head = format!("POST /v3/kv/range HTTP/1.1\r\nAuthorization: {token}\r\nConnection: close\r\n");
-        request(addr, None, &format!("{head}Content-Length: 14\r\n\r\n{{\"key\":\"YQ==\"}}"))
-            .unwrap()
-            .starts_with("HTTP/1.1 200")
+        let header = format!("Authorization: {token}\r\n");
+        http::request(addr, None, "POST /v3/kv/range", &header, br#"{"key":"YQ=="}"#).unwrap().status == 200
     };
     for _ in 0..25 {
         assert!(is_accepted(&used));
@@ -120,8 +107,7 @@ fn self_signed_certificates_are_accepted_where_they_are_trusted() {
     let (tmp, plain, secure) = (temp_dir(), free_port(), free_port());
     let dir = tmp.path();
     let [trusted, untrusted] = ["known", "unknown"].map(|name| Authority::new(dir, name));
-    let server = trusted.issue("server", "/CN=server", "IP:127.0.0.1", 30);
-    let key_of = |authority: &Authority| authority.ca.with_extension("key");
+    let server = trusted.issue("server", "/CN=server", &["127.0.0.1"], 30);
     let mut flags = member_flags(dir, "a", &[("a", free_port(), plain)], &["--client-cert-auth"]);
     flags.extend([
         format!("--listen-client-urls=http://{plain},https://{secure}"),
@@ -131,12 +117,11 @@ fn self_signed_certificates_are_accepted_where_they_are_trusted() {
         format!(
             "--auth-token=jwt,sign-method=ES256,pub-key={},priv-key={}",
             untrusted.ca.display(),
-            key_of(&untrusted).display()
+            untrusted.credentials().key.display()
         ),
     ]);
     let _node = start(&flags);
-    let as_client =
-        |identity: &Authority| tls::client_config(&trusted.ca, Some((&identity.ca, &key_of(identity)))).unwrap();
+    let as_client = |identity: &Authority| trusted.client_config(Some(&identity.credentials()));
     wait_for("a write", || put(secure, Some(&as_client(&trusted))));
     assert_eq!(put(secure, Some(&as_client(&untrusted))), None);
     assert_eq!(enable_auth(plain, None)().split('.').count(), 3);
@@ -149,13 +134,8 @@ fn gateway_skips_dead_members() {
     wait_for("a write", || put(addr, None));
     for command in ["gateway", "grpc-proxy"] {
         let proxy = free_port();
-        let flags = [
-            command.into(),
-            "start".into(),
-            format!("--listen-addr={proxy}"),
-            format!("--endpoints={dead},http://{addr}"),
-        ];
-        let _proxy = start(&flags);
+        let flags = [format!("--listen-addr={proxy}"), format!("--endpoints={dead},http://{addr}")];
+        let _proxy = Process::spawn_logged(quorate(&["etcd", command, "start"]).args(flags), &tmp.join("proxy.log"));
         wait_for("the proxy", || TcpStream::connect(proxy).ok());
         assert!((0..4).all(|_| put(proxy, None).is_some()));
     }

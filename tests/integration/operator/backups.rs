@@ -17,18 +17,16 @@ fn backups(folder: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn backups_fail_over_to_another_member() {
-    let mut cluster = Cluster::start("backups");
+    let mut cluster = Cluster::start();
     let folder = cluster.dir.join("backups");
     // The backup command knows only this member's admin address.
     let contact = cluster.follower();
-    let admin = cluster.node(contact).admin.to_string();
+    let admin = cluster.node(contact).address("admin").to_string();
     let flags = ["--interval", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
-    let mut command = Command::new(QUORATE);
-    command.args(["snapshot", "save"]).args(flags).stdout(Stdio::null());
-    let _saver = Server(command.spawn().unwrap());
+    let _saver = Process::spawn(testkit::quorate(&["snapshot", "save"]).args(flags).stdout(Stdio::null()));
 
     cluster.set_step("waiting for the first backups");
-    let first = poll_until(TIMEOUT, || backups(&folder).first().cloned()).expect("a backup");
+    let first = wait_for("a backup", || backups(&folder).first().cloned());
     let newer_than = |previous: &PathBuf| poll_until(TIMEOUT, || backups(&folder).pop().filter(|last| last > previous));
     let before = newer_than(&first).expect("a second one");
     cluster.set_step(format!("killing node {contact}, which is asked"));
@@ -36,12 +34,12 @@ fn backups_fail_over_to_another_member() {
     let after = newer_than(&newer_than(&before).expect("one more")).expect("backups without it");
     assert!(run_ok(&["snapshot", "verify", path_str(&after)]).contains("intact"));
     let is_pruned = || (backups(&folder).len() <= 2 && !first.exists()).then_some(());
-    poll_until(TIMEOUT, is_pruned).expect("old ones go");
+    wait_for("the removal of old backups", is_pruned);
 
-    cluster.set_step("giving one to a command");
+    cluster.set_step("piping a backup to a command");
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
-    let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin.to_string();
+    let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).address("admin").to_string();
     let output = retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
     assert!(run_ok(&["snapshot", "verify", path_str(&copy)]).contains("intact"), "{output}");
     await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
@@ -49,11 +47,11 @@ fn backups_fail_over_to_another_member() {
 
 #[test]
 fn the_state_of_an_earlier_time_can_be_restored() {
-    let mut cluster = Cluster::start("earlier");
-    let file = cluster.dir.join("cluster.json");
+    let mut cluster = Cluster::start();
+    let file = cluster.file();
     let with_cluster = cluster_args(&file);
-    let mut client = Client::connect(Config::new(cluster.servers())).unwrap();
-    let mut put = |key: &str| poll_until(TIMEOUT, || client.put(key.as_bytes(), b"value").ok()).expect("a majority");
+    let mut client = Client::connect(cluster.client_config()).unwrap();
+    let mut put = |key: &str| wait_for("a write", || client.put(key.as_bytes(), b"value").ok());
     put("before");
     let snapshot = cluster.dir.join("saved");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
@@ -64,11 +62,11 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     poll_until(TIMEOUT, || (now() > cutoff_ms + 1).then_some(()));
     put("after");
     let leader = cluster.leader();
-    let last = cluster.node(leader).status().unwrap()["commit"].as_u64().unwrap();
+    let last = cluster.node(leader).status()["commit"].as_u64().unwrap();
 
     cluster.set_step("replaying the log");
     cluster.kill(&[1, 2, 3]);
-    let log = cluster.data_dir(leader);
+    let log = cluster.node(leader).data;
     let replay = |until: &str, to: &Path| {
         let args = [
             "snapshot",
@@ -94,12 +92,10 @@ fn the_state_of_an_earlier_time_can_be_restored() {
 
     for (file, keys) in [(&earlier, ["before", "between"].as_slice()), (&later, &["before", "between", "after"])] {
         cluster.set_step(format!("restoring {}", file.display()));
-        let (native, admin) = (free_port().to_string(), free_port().to_string());
-        let data = file.with_extension("data");
-        let flags = ["--data", path_str(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
-        run_ok(&[&["snapshot", "restore", path_str(file)], &flags[..]].concat());
-        let _server = Server::start(&flags);
-        let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+        let mut server = Server::new(&file.with_extension("data"));
+        testkit::run_ok(&mut server.command(&["snapshot", "restore", path_str(file)]));
+        server.start();
+        let mut client = server.client();
         let has_key = |key: &&str| client.get(key.as_bytes()).unwrap().is_some();
         let present_keys: Vec<&str> = ["before", "between", "after"].into_iter().filter(has_key).collect();
         assert_eq!(present_keys, keys);

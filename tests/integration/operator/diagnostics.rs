@@ -2,37 +2,35 @@
 //! and of configuration reloads.
 
 use std::io::{BufRead, BufReader};
-use std::net::SocketAddr;
 use std::sync::mpsc;
 
-use support::cluster::request;
-use support::pki::Authority;
+use testkit::certificates::Authority;
+use testkit::http;
 
 use super::*;
 
 #[test]
 fn top_fails_over_to_another_member() {
-    let mut cluster = Cluster::start("top");
+    let mut cluster = Cluster::start();
     let contact = cluster.follower();
-    let admin = cluster.node(contact).admin.to_string();
+    let admin = cluster.node(contact).address("admin").to_string();
     let output = retry_until_output(&["top", "--once", "--admin", &admin], "leader");
     assert!(output.contains(&format!("as seen by node {contact}.")) && output.contains("peer address"), "{output}");
 
-    let mut command = Command::new(QUORATE);
-    command.args(["top", "--json", "--admin", &admin]).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut top = Server(command.spawn().unwrap());
+    let mut command = testkit::quorate(&["top", "--json", "--admin", &admin]);
+    let mut top = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null()));
     let lines = BufReader::new(top.0.stdout.take().unwrap()).lines();
     let (tx, rx) = mpsc::channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| tx.send(line)));
     let next =
-        || -> serde_json::Value { serde_json::from_str(&rx.recv_timeout(TIMEOUT).expect("another look")).unwrap() };
+        || -> serde_json::Value { serde_json::from_str(&rx.recv_timeout(TIMEOUT).expect("another report")).unwrap() };
     assert_eq!(next()["queried_node"], contact);
     cluster.set_step(format!("killing node {contact}, which is asked"));
     cluster.kill(&[contact]);
-    let after = poll_until(TIMEOUT, || Some(next()).filter(|report| report["queried_node"] != contact))
-        .expect("another is asked");
-    let unreachable = format!("Node {contact} is unreachable");
-    assert!(after["findings"].to_string().contains(&unreachable), "{after}");
+    let after =
+        wait_for("a report from another node", || Some(next()).filter(|report| report["queried_node"] != contact));
+    let silent = format!("Node {contact} is unreachable");
+    assert!(after["findings"].to_string().contains(&silent), "{after}");
 }
 
 /// Runs `quorate doctor`. Returns the archive as text, the findings, and the exit status.
@@ -47,7 +45,7 @@ fn doctor(cluster: &Cluster, extra_args: &[&str]) -> (String, serde_json::Value,
 
 #[test]
 fn doctor_finds_problems_and_leaks_no_secrets() {
-    let mut cluster = Cluster::start("doctor");
+    let mut cluster = Cluster::start();
     let secret = std::fs::read_to_string(cluster.dir.join("peer.secret")).unwrap();
     let (archive, report, _) = doctor(&cluster, &[]);
     let about = |report: &serde_json::Value, about: &str| -> Vec<String> {
@@ -73,7 +71,7 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     assert!(!archive.contains(secret.trim()));
 
     // Add certificates and a log that contains secrets.
-    let credentials = Authority::new(&cluster.dir, "ours").issue("n1", "/CN=n1", "DNS:node-1.quorate", 5);
+    let credentials = Authority::new(cluster.dir.path(), "ours").issue("n1", "/CN=n1", &["node-1.quorate"], 5);
     let key = std::fs::read_to_string(&credentials.key).unwrap();
     let log = cluster.dir.join("worst.log");
     std::fs::write(&log, format!("a line\nauth with password=hunter2, secret {secret}\n{key}the end\n")).unwrap();
@@ -89,9 +87,9 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     assert!(about(&report, "certificates").iter().any(|finding| finding.starts_with("warning")), "{report:#}");
 
     cluster.set_step("taking a port of a node that is down");
-    let native = cluster.node(1).native;
+    let native = cluster.node(1).address("native");
     cluster.kill(&[1]);
-    let _other = poll_until(TIMEOUT, || TcpListener::bind(&native).ok()).expect("the port is free");
+    let _other = wait_for("a free port", || TcpListener::bind(native).ok());
     let (_, report, status) = doctor(&cluster, &[]);
     let taken = format!("in use by process {}", std::process::id());
     assert!(
@@ -104,32 +102,32 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
 /// A node reloads the admin permissions when its configuration file changes, unless the new file is invalid.
 #[test]
 fn a_running_node_reloads_its_configuration() {
-    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+    let tmp = temp_dir();
     let (file, data) = (tmp.path().join("node.toml"), tmp.path().join("data"));
     let admin = free_port();
-    let write_at = |admin: SocketAddr, extra_config: &str| {
+    let write_at = |admin: std::net::SocketAddr, extra_config: &str| {
         let base_config =
             format!("data = {data:?}\nadmin = \"{admin}\"\nnative = \"{}\"\nzk = \"off\"\ncores = 1\n", free_port());
         std::fs::write(&file, format!("{base_config}{extra_config}\n")).unwrap();
     };
     let write = |extra_config: &str| write_at(admin, &format!("admin-viewers = [\"anybody\"]\n{extra_config}"));
     write("");
-    let _server = Server::start(&["--config", path_str(&file)]);
-    let delete_plan =
-        |code: &str| request(admin, "DELETE", "/plan").starts_with(&format!("HTTP/1.1 {code} ")).then_some(());
-    let is_denied = || delete_plan("403");
-    poll_until(TIMEOUT, is_denied).expect("operations are refused");
+    run_ok(&["format", "--config", path_str(&file)]);
+    let _server = Process::spawn_logged(testkit::quorate(&["serve", "--config"]).arg(&file), &tmp.join("log"));
+    let delete_plan = |code: u16| http::admin(admin, "DELETE /plan").filter(|response| response.status == code);
+    let status_contains =
+        |text: &str| http::admin(admin, "GET /status").is_some_and(|status| status.text().contains(text));
+    let is_denied = || delete_plan(403);
+    wait_for("a denied operation", is_denied);
     // Applying this file would remove the permission settings. It also changes the admin address, so the node must reject the
     // whole file.
     write_at(free_port(), "");
-    let is_reported = || get(admin, "/status").contains("changes the address").then_some(());
-    poll_until(TIMEOUT, is_reported).expect("the status says why nothing changes");
+    wait_until("the status reports the invalid file", || status_contains("changes the address"));
     is_denied().expect("operations are still refused");
     write("admin-operators = [\"anybody\"]");
-    let is_allowed = || delete_plan("200").or_else(|| delete_plan("409"));
-    poll_until(TIMEOUT, is_allowed).expect("the new file is in force");
+    let is_allowed = || delete_plan(200).or_else(|| delete_plan(409));
+    wait_for("an allowed operation", is_allowed);
     write("admin-operators = [\"anybody\"]\nmay-fly = true");
-    let is_reported = || get(admin, "/status").contains("unknown field `may-fly`").then_some(());
-    poll_until(TIMEOUT, is_reported).expect("the status says why the newest is not");
-    is_allowed().expect("the one before stays in force");
+    wait_until("the status reports the invalid file", || status_contains("unknown field `may-fly`"));
+    is_allowed().expect("the previous file still applies");
 }

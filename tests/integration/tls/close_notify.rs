@@ -5,16 +5,12 @@ use super::*;
 #[test]
 fn bytes_after_close_notify_do_not_hang_a_listener() {
     let tmp = temp_dir();
-    let (dir, native, admin) = (tmp.path(), free_port(), free_port());
-    let authority = Authority::new(dir, "ours");
-    let credentials = authority.issue("server", "/CN=server", "IP:127.0.0.1,DNS:node-1.quorate", 10);
-    let data = dir.join("data");
-    let mut args =
-        flags(&[("data", &data.display()), ("native", &native), ("admin", &admin), ("zk", &"off"), ("cores", &1)]);
-    args.extend(tls_flags(&credentials, &authority.ca));
-    let _node = Server::start(dir, &args);
-    connect(native, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
-    let config = tls::client_config(&authority.ca, Some((&credentials.cert, &credentials.key))).unwrap();
+    let authority = Authority::new(tmp.path(), "ours");
+    let (mut node, credentials) = new_server(tmp.path(), &authority);
+    node.spawn();
+    connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
+    let (native, admin, config) =
+        (node.address("native"), node.address("admin"), authority.client_config(Some(&credentials)));
     let is_closed = [native, admin].map(|address| {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();

@@ -1,0 +1,50 @@
+//! A few random worlds of each kind. `scripts/test-system seeds` runs more.
+
+use crate::run::{Scenario, run};
+
+/// Asserts that the first `seeds` worlds violate no invariant.
+fn check(scenario: Scenario, seeds: u64) {
+    for seed in 1..=seeds {
+        assert_eq!(run(scenario, seed, false).failure, None, "{scenario:?}, seed {seed}");
+    }
+}
+
+#[test]
+fn plain() {
+    check(Scenario::Plain, 8);
+}
+
+#[test]
+fn zookeeper_sessions() {
+    check(Scenario::Sessions, 3);
+}
+
+#[test]
+fn native_clients() {
+    check(Scenario::Realms, 3);
+}
+
+#[test]
+fn etcd_clients() {
+    check(Scenario::Etcd, 3);
+}
+
+#[test]
+fn consul_clients() {
+    check(Scenario::Consul, 3);
+}
+
+#[test]
+fn several_cores() {
+    check(Scenario::Cores, 3);
+}
+
+#[test]
+fn unauthenticated_peers() {
+    check(Scenario::Outsiders, 3);
+}
+
+#[test]
+fn clients_at_startup() {
+    check(Scenario::FirstSeconds, 2);
+}

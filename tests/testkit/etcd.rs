@@ -1,0 +1,90 @@
+//! A blocking client for the unary gRPC calls of etcd.
+
+use std::io::{Read, Write};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use quorate_tls::Socket;
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::protobuf::{bytes_field, put_bytes};
+
+use crate::TlsConfig;
+
+pub const PUT: &str = "/etcdserverpb.KV/Put";
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
+pub const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+
+const LOGIN_RESPONSE_TOKEN: u64 = 2;
+const RANGE_RESPONSE_KVS: u64 = 2;
+const KEY_VALUE_VALUE: u64 = 5;
+
+/// The timeout for one response.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The error of a call that the server has ended with a gRPC status. Any other error is a failure of the connection.
+#[derive(Debug)]
+pub struct Status(pub String);
+
+impl std::fmt::Display for Status {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+pub struct EtcdClient {
+    socket: Socket,
+    pub grpc: GrpcClient,
+}
+
+impl EtcdClient {
+    pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>) -> Result<EtcdClient> {
+        let (mut socket, mut grpc) = (crate::connect(address, tls, TIMEOUT)?, GrpcClient::default());
+        socket.write_all(&grpc.connect())?;
+        Ok(EtcdClient { socket, grpc })
+    }
+
+    pub fn call(&mut self, path: &str, message: &[u8]) -> Result<Vec<u8>> {
+        let (mut out, mut response, mut buffer) = (Vec::new(), Vec::new(), [0; 4096]);
+        self.grpc.call(&mut out, path, message);
+        self.socket.write_all(&std::mem::take(&mut out))?;
+        loop {
+            let count = self.socket.read(&mut buffer)?;
+            ensure!(count > 0, "the server closed the connection");
+            let events = self.grpc.receive(&buffer[..count], &mut out).map_err(|error| anyhow!("{error}"))?;
+            self.socket.write_all(&std::mem::take(&mut out))?;
+            for event in events {
+                match event {
+                    GrpcEvent::Ready => {}
+                    GrpcEvent::Message(_, message) => response = message,
+                    GrpcEvent::Ended(_, 0, _) => return Ok(response),
+                    GrpcEvent::Ended(_, code, text) => return Err(anyhow!(Status(format!("status {code}: {text}")))),
+                }
+            }
+        }
+    }
+
+    pub fn log_in(&mut self, name: &str, password: &str) -> Result<()> {
+        let response = self.call(LOGIN, &encode_pair(name.as_bytes(), password.as_bytes()))?;
+        self.grpc.token = bytes_field(&response, LOGIN_RESPONSE_TOKEN).to_vec();
+        Ok(())
+    }
+
+    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.call(PUT, &encode_pair(key, value)).map(drop)
+    }
+
+    /// Reads a key linearizably. Returns an empty vector if the key does not exist.
+    pub fn get(&mut self, key: &[u8]) -> Result<Vec<u8>> {
+        let response = self.call(RANGE, &encode_pair(key, b""))?;
+        Ok(bytes_field(bytes_field(&response, RANGE_RESPONSE_KVS), KEY_VALUE_VALUE).to_vec())
+    }
+}
+
+/// Encodes a message with the fields 1 and 2, such as a key and its value.
+pub fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
+    let mut message = Vec::new();
+    put_bytes(&mut message, 1, first);
+    put_bytes(&mut message, 2, second);
+    message
+}

@@ -1,0 +1,126 @@
+//! The addresses of a node, and queries of its state.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use quorate_client::{Client, Config};
+use serde_json::Value;
+
+use crate::http::{self, Response};
+use crate::{TIMEOUT, poll_until, wait_for};
+
+#[derive(Clone, Debug)]
+pub struct Node {
+    pub id: u64,
+    pub pid: i32,
+    pub data: PathBuf,
+    /// The address of each listener, by its configuration key.
+    pub addresses: BTreeMap<String, SocketAddr>,
+}
+
+impl Node {
+    pub fn address(&self, listener: &str) -> SocketAddr {
+        self.addresses[listener]
+    }
+
+    /// The configuration of a native client that uses only this node.
+    pub fn client_config(&self) -> Config {
+        Config::new([self.address("native").to_string()])
+    }
+
+    pub fn client(&self) -> Client {
+        wait_for("a native connection", || Client::connect(self.client_config()).ok())
+    }
+
+    /// Sends a request such as `POST /snapshot` to the admin port.
+    pub fn admin(&self, call: &str) -> Option<Response> {
+        http::admin(self.address("admin"), call)
+    }
+
+    /// The node's status, or null if it does not respond.
+    pub fn status(&self) -> Value {
+        self.admin("GET /status").map(|response| response.json()).unwrap_or_default()
+    }
+
+    /// The metrics page, or an empty string if the node does not respond.
+    pub fn metrics(&self) -> String {
+        self.admin("GET /metrics").map(|response| response.text()).unwrap_or_default()
+    }
+
+    /// This node's view of the member `id`.
+    pub fn member(&self, id: u64) -> Option<Value> {
+        self.status()["members"].as_array()?.iter().find(|member| member["id"] == id).cloned()
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.admin("GET /readyz").and_then(Response::ok).is_some()
+    }
+
+    /// Whether the process runs. A zombie, or another process that has reused the id, does not count.
+    pub fn is_running(&self) -> bool {
+        let command_line = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&command_line).contains(&*self.data.to_string_lossy())
+    }
+
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.data.with_extension("log")).unwrap_or_default()
+    }
+
+    pub fn log_tail(&self) -> String {
+        let log = self.log();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(8)..].join("\n")
+    }
+
+    #[track_caller]
+    pub fn await_log(&self, expected: &str) {
+        let logged = poll_until(TIMEOUT, || self.log().contains(expected).then_some(()));
+        assert!(logged.is_some(), "node {} has not logged {expected:?}:\n{}", self.id, self.log_tail());
+    }
+
+    /// A field of the process's status, such as `VmRSS`, in KiB.
+    pub fn memory_kib(&self, field: &str) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        line.expect("the node is running").trim().trim_end_matches(" kB").parse().unwrap()
+    }
+}
+
+/// The node that reports itself as the leader. If several do, returns the one with the highest epoch.
+pub fn leader_of(nodes: impl IntoIterator<Item = Node>) -> Option<Node> {
+    let statuses = nodes.into_iter().map(|node| (node.status(), node));
+    let leaders = statuses.filter(|(status, node)| status["leader"] == node.id);
+    leaders.max_by_key(|(status, _)| status["epoch"].as_u64()).map(|(_, node)| node)
+}
+
+/// Waits until all nodes have committed and applied the same log. No client may write meanwhile.
+pub fn await_agreement(nodes: &[Node]) {
+    let mut states = Vec::new();
+    let agreed = poll_until(TIMEOUT, || {
+        let state = |node: &Node| {
+            let status = node.status();
+            let number = |key: &str| status[key].as_u64();
+            Some((number("applied")?, number("commit")?, number("damaged_batches")?, number("leader")?))
+        };
+        states = nodes.iter().map(state).collect();
+        let first = states[0]?;
+        (states.iter().all(|other| *other == Some(first)) && first.2 == 0 && first.0 == first.1).then_some(())
+    });
+    agreed.unwrap_or_else(|| panic!("nodes do not agree: applied, commit, damaged batches, leader are {states:?}"));
+}
+
+/// Extracts the new disk's incarnation from the output of `quorate format --join`.
+pub fn incarnation_in(output: &str) -> String {
+    let (_, rest) = output.split_once("this is its incarnation ").expect("the output names the incarnation");
+    rest.chars().take_while(char::is_ascii_hexdigit).collect()
+}
+
+/// Asks the leader to record the new disk of the member `id`. Returns `None` until that member is a voter again.
+pub fn readmit(nodes: &[Node], id: u64, incarnation: &str) -> Option<()> {
+    let leader = leader_of(nodes.to_vec())?;
+    let member = leader.member(id)?;
+    leader.admin(&format!("POST /member/{id}?address={}&incarnation={incarnation}", member["address"].as_str()?));
+    let member = leader.member(id)?;
+    (member["role"] == "voter" && member["incarnation"] == incarnation).then_some(())
+}
