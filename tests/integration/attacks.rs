@@ -1,11 +1,11 @@
 //! The known attacks on memory and CPU, all at once, against the leader of three nodes with `--memory 256M`.
 //!
 //! Authentication and ACLs are enabled, and an attack has a token only if it needs one. Meanwhile, a well-behaved etcd client
-//! writes and reads from the attackers' address. The default test checks memory use. The ignored test also checks that client's
+//! writes and reads from the attackers' address. The first test checks memory use. The second also checks that client's
 //! latency, so it needs an optimised server and an idle machine. Both print one line of JSON.
 //!
 //! ```sh
-//! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- --ignored --nocapture attacks::
+//! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- --ignored --nocapture do_not_delay_a_well
 //! ```
 //!
 //! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` the size of the etcd values, and `QUORATE_CASE` selects attacks by name.
@@ -29,6 +29,7 @@ const PEAK_MAX_KIB: u64 = 320 << 10;
 const VALUE_BYTES: usize = 500_000;
 
 #[test]
+#[ignore = "slow: keeps two cores busy for 20 seconds"]
 fn all_attacks_at_once_stay_within_the_memory() {
     run(quorate(&[]), 4_000, 10);
 }

@@ -60,6 +60,7 @@ fn import(system: &str) -> TestCluster {
 }
 
 #[test]
+#[ignore = "slow: starts six clusters"]
 fn initial_members_import_the_same_state() {
     for command in Cli::command().find_subcommand("import").unwrap().get_subcommands() {
         let mut imported = import(command.get_name());

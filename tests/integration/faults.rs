@@ -279,7 +279,10 @@ fn find_bytes(dir: &Path, bytes: &[u8]) -> Option<(PathBuf, usize)> {
     files.filter(|path| path.is_file()).find_map(|path| {
         let contents = std::fs::read(&path).unwrap();
         let matches_at = |offset: &usize| contents[*offset..].starts_with(bytes);
-        let first = (0..contents.len()).filter(|offset| contents[*offset] == bytes[0]).find(matches_at);
+        // Most of a segment is still zero, and an unoptimised search of it would take seconds.
+        let pages = contents.chunks(4096).rposition(|page| page != [0; 4096])? + 1;
+        let first =
+            (0..contents.len().min(pages * 4096)).filter(|offset| contents[*offset] == bytes[0]).find(matches_at);
         first.map(|offset| (path, offset))
     })
 }

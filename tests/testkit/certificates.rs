@@ -37,7 +37,7 @@ impl Credentials {
 impl Authority {
     /// Creates an authority with its files in the new directory `name` below `dir`.
     pub fn new(dir: &Path, name: &str) -> Authority {
-        let (ca, key) = (dir.join(name).join("ca.pem"), KeyPair::generate().unwrap());
+        let (ca, key) = (dir.join(name).join("ca.pem"), new_key());
         let mut params = params(&format!("/CN={name}"), &[], 30);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::create_dir_all(dir.join(name)).unwrap();
@@ -54,7 +54,7 @@ impl Authority {
     /// Issues a certificate for a subject such as `/O=acme/CN=ann`, and for these host names or IP addresses. It expires in
     /// `days`, or has expired yesterday if `days` is -1.
     pub fn issue(&self, file: &str, subject: &str, names: &[&str], days: i32) -> Credentials {
-        let (cert, key) = (self.ca.with_file_name(format!("{file}.pem")), KeyPair::generate().unwrap());
+        let (cert, key) = (self.ca.with_file_name(format!("{file}.pem")), new_key());
         let mut params = params(subject, names, days);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.serial_number = Some(serial_number(&cert));
@@ -96,6 +96,10 @@ impl Authority {
     pub fn client_config(&self, identity: Option<&Credentials>) -> TlsConfig {
         quorate_tls::client_config(&self.ca, identity.map(Credentials::paths)).unwrap()
     }
+}
+
+fn new_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
 fn since_epoch() -> Duration {

@@ -42,9 +42,12 @@ fn json(output: &Output) -> serde_json::Value {
 
 #[test]
 fn an_unreachable_server_is_reported() {
-    for target in ["zk", "native", "etcd", "consul"] {
-        assert_output(&run(target, "127.0.0.1:1", "--secs 1"), 3, &["127.0.0.1:1", "refused"]);
-    }
+    // Each run retries for five seconds.
+    thread::scope(|scope| {
+        for target in ["zk", "native", "etcd", "consul"] {
+            scope.spawn(move || assert_output(&run(target, "127.0.0.1:1", "--secs 1"), 3, &["127.0.0.1:1", "refused"]));
+        }
+    });
 }
 
 #[test]

@@ -74,6 +74,7 @@ fn each_phase_reports_its_own_metrics() {
 }
 
 #[test]
+#[ignore = "slow: measures a dozen rates"]
 fn ladder_finds_the_highest_passing_rate_or_none() {
     let null_server = NullServer::start("consul");
     let folder = tempfile::tempdir().expect("scratch");

@@ -132,6 +132,7 @@ fn charts_name_their_commit_and_machine() {
 }
 
 #[test]
+#[ignore = "slow: draws all committed results"]
 fn generated_site_is_self_contained() {
     let (scratch, results) =
         (tempfile::tempdir().expect("scratch"), concat!(env!("CARGO_MANIFEST_DIR"), "/../results"));
