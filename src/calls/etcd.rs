@@ -317,7 +317,7 @@ impl RandomClient for GatewayClient {
             return endpoint.into();
         }
         let path = format!("/v3/{}", dict.pick_call(rng, schema::PATHS));
-        let (_, layout, _) = schema::call(&path).expect("the path is from the gateway's table");
+        let layout = schema::call(&path).expect("the path is from the gateway's table").request;
         let body = json::from_protobuf(layout, &random_message(layout, rng, dict));
         out.extend_from_slice(format_request("POST", &path, &self.authorization, &body).as_bytes());
         format!("POST {path}")

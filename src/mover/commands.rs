@@ -111,11 +111,11 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     }
     fence::lift(shared, first_voter, 0).await?;
     problems.extend(report::alarms(shared));
-    let (view, state) = (shared.view(), shared.move_state());
-    if view.level < MOVE_LEVEL {
+    let (applied, state) = (shared.applied(), shared.move_state());
+    if applied.level < MOVE_LEVEL {
         problems.push("some members of this cluster run an older release; upgrade them first".into());
     }
-    if state.phase == Phase::None && (view.revision > 1 || view.leases > 0 || view.auth_revision > 1) {
+    if state.phase == Phase::None && (applied.revision > 1 || applied.leases > 0 || applied.auth_revision > 1) {
         problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
     }
     if problems.is_empty() { Ok(cluster_id) } else { Err(Error::Blocked(problems)) }

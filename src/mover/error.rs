@@ -78,7 +78,8 @@ pub enum Error {
     CompactionsDiffer,
     #[error("etcd had revision {0} already")]
     AlreadyReplayed(u64),
-    /// etcd has changes that did not come from this cluster, or can never accept the next revision. This ends reverse replication.
+    /// etcd has changes that did not come from this cluster, or can never accept the next revision. This ends reverse
+    /// replication.
     #[error("{0}")]
     Diverged(String),
 

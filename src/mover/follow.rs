@@ -15,7 +15,7 @@ use crate::translate::event_record;
 use crate::{fence, leases};
 
 /// The watch is reopened if the copy lags and makes no progress for this long.
-const STALL_MAX: Nanos = ms(3000);
+const STALL_TIMEOUT: Nanos = ms(3000);
 
 pub async fn run(shared: &Shared) {
     let changes = shared.run_periodically("following", ms(0), async || {
@@ -60,21 +60,30 @@ pub async fn run(shared: &Shared) {
     or(or(changes, lag), or(or(lease_copy, compaction), or(users, or(alarms, seal)))).await;
 }
 
+/// The position of an event in etcd's history.
+#[derive(Clone, Copy)]
+struct Position {
+    revision: u64,
+    /// The number of earlier events in the same revision.
+    index: u32,
+}
+
 /// Applies etcd's events until the watch fails.
 async fn watch(shared: &Shared, member: usize) -> Result<()> {
     // Invalidate the last verification, because etcd may have been restored from a backup since the last watch.
     shared.leader.borrow_mut().restart_count += 1;
     let revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
     shared.source_revision(member).await?; // The linearizable read makes the member catch up, and logs in if necessary.
-    // The position of the last proposed command: a complete revision, and the number of changes beyond it.
-    let mut position = (revision, shared.move_state().partial_changes);
-    shared.leader.borrow_mut().resume_revision = revision + u64::from(position.1 > 0);
-    let (call, applied_changes) = (shared.watch(member, (&[0], &[0]), revision + 1), position.1);
-    // `next_position` identifies the next expected event: its revision and its index within that revision.
-    let (mut batch, mut next_position, mut complete_revision) = (ChangeBatcher::default(), (revision + 1, 0), revision);
+    let applied_changes = shared.move_state().partial_changes;
+    shared.leader.borrow_mut().resume_revision = revision + u64::from(applied_changes > 0);
+    let call = shared.watch(member, (&[0], &[0]), revision + 1);
+    let mut expected = Position { revision: revision + 1, index: 0 };
+    let (mut batch, mut complete_revision) = (ChangeBatcher::default(), revision);
+    // Where the last proposed command ends: a complete revision, and the number of changes beyond it.
+    let mut proposed = (revision, applied_changes);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
-        let position = std::mem::replace(&mut position, (complete_revision, partial_changes));
-        move |changes| MoveOp::Follow { after: position, changes, complete_revision }
+        let after = std::mem::replace(&mut proposed, (complete_revision, partial_changes));
+        move |changes| MoveOp::Follow { after, changes, complete_revision }
     };
     loop {
         let proposal_failure = async {
@@ -100,27 +109,31 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             shared.clear_error("following");
         }
         for record in response.events.iter().map(event_record) {
-            if record.mod_revision == next_position.0 + 1 && next_position.1 > 0 {
-                (complete_revision, next_position) = (next_position.0, (record.mod_revision, 0));
+            if record.mod_revision == expected.revision + 1 && expected.index > 0 {
+                complete_revision = expected.revision;
+                expected = Position { revision: record.mod_revision, index: 0 };
             }
-            if record.mod_revision != next_position.0 {
+            if record.mod_revision != expected.revision {
                 let url = call.url.clone();
                 return Err(Error::RevisionGap { url, revision: record.mod_revision, previous: complete_revision });
             }
-            let change = KeyChange::new((record.mod_revision, next_position.1), record);
+            let change = KeyChange::new((record.mod_revision, expected.index), record);
             // The watch restarts at the beginning of a revision, so skip the changes that the copy already has.
-            if next_position.0 > revision + 1 || next_position.1 >= applied_changes {
+            if expected.revision > revision + 1 || expected.index >= applied_changes {
                 if batch.is_full_for(&change)? {
-                    batch.propose(shared, make_command(complete_revision, next_position.1)).await?;
+                    batch.propose(shared, make_command(complete_revision, expected.index)).await?;
                 }
                 batch.push(&change);
             }
-            next_position.1 += 1;
+            expected.index += 1;
         }
-        if !response.fragment && next_position.1 > 0 {
-            (complete_revision, next_position) = (next_position.0, (next_position.0 + 1, 0));
+        // Only a fragment can end within a revision.
+        if !response.fragment && expected.index > 0 {
+            complete_revision = expected.revision;
+            expected = Position { revision: expected.revision + 1, index: 0 };
         }
-        if !call.has_message() && !batch.is_empty() && next_position.1 == 0 {
+        // Collect more changes into the same command while further responses are waiting.
+        if !call.has_message() && !batch.is_empty() && expected.index == 0 {
             batch.propose(shared, make_command(complete_revision, 0)).await?;
         }
     }
@@ -128,11 +141,11 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
 
 /// Fails when the copy lags and makes no progress, or when the member stops responding.
 async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
-    let position = || (shared.view().revision, shared.view().move_state.partial_changes);
+    let position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
     let stalled = async {
         loop {
             let (old_position, start) = (position(), shared.now());
-            shared.sleep(STALL_MAX).await;
+            shared.sleep(STALL_TIMEOUT).await;
             if position() == old_position && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start) {
                 return Err(Error::WatchStalled);
             }
@@ -147,7 +160,7 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
 
 /// Measures how long the copy needs to reach etcd's current revision.
 async fn measure_lag(shared: &Shared) -> Result<()> {
-    let local_revision = shared.view().revision;
+    let local_revision = shared.applied().revision;
     let revision = async { Ok::<_, Error>(shared.source_revision(shared.best_member()?).await?) }.await;
     let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
     if revision < local_revision {
@@ -155,7 +168,7 @@ async fn measure_lag(shared: &Shared) -> Result<()> {
             Some(format!("etcd is at revision {revision}, behind its copy: it has lost data or was restored"));
         shared.commit(&MoveOp::Verified { revision: local_revision, failure }).await?;
     }
-    shared.record_lag(|| shared.view().revision >= revision).await;
+    shared.record_lag(|| shared.applied().revision >= revision).await;
     Ok(())
 }
 
@@ -173,7 +186,7 @@ impl Shared {
 /// Compacts the copy to etcd's compaction revision. Compactions produce no events, but etcd reports the revision to a watch that
 /// starts below it.
 pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
-    let compact_revision = shared.view().compacted.max(1);
+    let compact_revision = shared.applied().compacted.max(1);
     match shared.call(member, rpc::RANGE, &probe_request(compact_revision)).await {
         Err(failure) if failure.is_compacted() => {}
         Err(failure) if failure.contains("future revision") => return Ok(()), // etcd is the secondary and lags.
@@ -185,11 +198,11 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     {
         if revision > 0 {
             shared
-                .timeout(CALL_TIMEOUT, shared.wait_until(|| shared.view().revision >= revision))
+                .timeout(CALL_TIMEOUT, shared.wait_until(|| shared.applied().revision >= revision))
                 .await
                 .ok_or(Error::CopyBehind)?;
             shared.commit(&MoveOp::Compact { revision }).await?;
-            shared.wait_until(|| shared.view().compacted >= revision).await;
+            shared.wait_until(|| shared.applied().compacted >= revision).await;
             return Ok(());
         }
     }
@@ -200,6 +213,6 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
 /// mover changes it when it creates its own user on etcd.
 pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
     let status = shared.auth_status(member).await?;
-    let view = shared.view();
-    Ok(status.enabled == view.is_auth_enabled && (!status.enabled || status.auth_revision == view.auth_revision))
+    let applied = shared.applied();
+    Ok(status.enabled == applied.is_auth_enabled && (!status.enabled || status.auth_revision == applied.auth_revision))
 }

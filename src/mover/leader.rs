@@ -36,9 +36,9 @@ fn current_mode(shared: &Shared) -> Mode {
 
 pub async fn run(shared: &Shared) {
     loop {
-        let epoch = shared.wait_for(|| shared.view().leader_epoch).await;
+        let epoch = shared.wait_for(|| shared.applied().leader_epoch).await;
         let leadership_lost = async {
-            shared.wait_until(|| shared.view().leader_epoch != Some(epoch)).await;
+            shared.wait_until(|| shared.applied().leader_epoch != Some(epoch)).await;
             Err(Error::LeadershipLost)
         };
         if let Err(error) = or(leadership_lost, run_as_leader(shared)).await {

@@ -20,7 +20,7 @@ const UNREAD_BYTES_MAX: usize = 8 << 20;
 /// response fails.
 const WRITE_RESPONSES_MAX: usize = 16 << 20;
 /// A connection that has been silent for this long is closed when a call on it times out.
-const SILENCE_MAX: Nanos = ms(2500);
+const IDLE_TIMEOUT: Nanos = ms(2500);
 
 /// An I/O operation for the driver to perform.
 #[derive(Debug)]
@@ -43,7 +43,8 @@ pub enum IoRequest {
 
 #[derive(Default)]
 struct CallInput {
-    /// Whether the call is a write. A client can make the response to a write very large, so it counts against `WRITE_RESPONSES_MAX`.
+    /// Whether the call is a write. A client can make the response to a write very large, so it counts against
+    /// `WRITE_RESPONSES_MAX`.
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
     bytes: usize,
@@ -61,9 +62,15 @@ struct Link {
     calls: BTreeMap<u32, Rc<RefCell<CallInput>>>,
 }
 
+struct Server {
+    url: Rc<str>,
+    address: String,
+    /// The connection for short calls. It may have closed.
+    shared_link: Option<LinkId>,
+}
+
 pub struct Links {
-    /// The URL and the address of each server, and its shared connection.
-    servers: Vec<(Rc<str>, String, Option<LinkId>)>,
+    servers: Vec<Server>,
     by_id: BTreeMap<LinkId, Link>,
     last_id: LinkId,
     requests: Vec<IoRequest>,
@@ -88,8 +95,8 @@ pub struct Call {
 }
 
 impl Link {
-    /// Cancels the write with the largest partial response if such responses together exceed `WRITE_RESPONSES_MAX`. Returns the event
-    /// that fails that call.
+    /// Cancels the write with the largest partial response if such responses together exceed `WRITE_RESPONSES_MAX`. Returns the
+    /// event that fails that call.
     fn cancel_largest_write(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
@@ -106,7 +113,11 @@ impl Link {
 
 impl Links {
     pub fn new(config: &Config) -> Links {
-        let servers = config.servers.iter().map(|server| (server.url().into(), server.address.clone(), None));
+        let servers = config.servers.iter().map(|server| Server {
+            url: server.url().into(),
+            address: server.address.clone(),
+            shared_link: None,
+        });
         Links { servers: servers.collect(), by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }
     }
 
@@ -122,12 +133,12 @@ impl Links {
     }
 
     fn shared_link(&self, server: usize) -> Option<&Link> {
-        self.by_id.get(&self.servers[server].2?)
+        self.by_id.get(&self.servers[server].shared_link?)
     }
 
     /// The id of the server's shared connection. No later connection has the same id.
     pub fn shared_id(&self, server: usize) -> Option<LinkId> {
-        self.servers[server].2.filter(|id| self.by_id.contains_key(id))
+        self.servers[server].shared_link.filter(|id| self.by_id.contains_key(id))
     }
 
     /// Whether the server's shared connection is established.
@@ -143,15 +154,15 @@ impl Links {
     pub fn start_call(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, spec: &CallSpec<'_>) -> Call {
         let inner = &mut *links.borrow_mut();
         let is_shared = spec.timeout.is_some();
-        let existing = inner.servers[server].2.filter(|link| is_shared && inner.by_id.contains_key(link));
+        let existing = inner.servers[server].shared_link.filter(|link| is_shared && inner.by_id.contains_key(link));
         let id = existing.unwrap_or_else(|| inner.dial(now, server, true, is_shared));
         if is_shared {
-            inner.servers[server].2 = Some(id);
+            inner.servers[server].shared_link = Some(id);
         }
         let Some(Link { grpc: Some(grpc), out, .. }) = inner.by_id.get_mut(&id) else {
             unreachable!("the link was found or created above")
         };
-        grpc.authority.clone_from(&inner.servers[server].1);
+        grpc.authority.clone_from(&inner.servers[server].address);
         spec.token.clone_into(&mut grpc.token);
         grpc.timeout = spec.timeout.map(|duration| format!("{}m", duration.as_millis())).unwrap_or_default();
         grpc.needs_leader = true;
@@ -169,7 +180,8 @@ impl Links {
     pub fn http_get(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, path: &str) -> Call {
         let inner = &mut *links.borrow_mut();
         let id = inner.dial(now, server, false, false);
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", inner.servers[server].1);
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", inner.servers[server].address);
         inner.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
         inner.register_call(links, id, 0)
     }
@@ -177,7 +189,7 @@ impl Links {
     fn register_call(&mut self, links: &Rc<RefCell<Links>>, id: LinkId, stream: u32) -> Call {
         let (link, input) = (self.by_id.get_mut(&id).expect("the link was found or created above"), Rc::default());
         link.calls.insert(stream, Rc::clone(&input));
-        Call { links: links.clone(), link: id, stream, url: self.servers[link.server].0.clone(), input }
+        Call { links: links.clone(), link: id, stream, url: self.servers[link.server].url.clone(), input }
     }
 
     pub fn on_bytes(&mut self, now: Nanos, id: LinkId, bytes: &[u8]) {
@@ -202,7 +214,7 @@ impl Links {
                     }
                 }
                 GrpcEvent::Ended(stream, code, text) => {
-                    let error = CallError { url: self.servers[link.server].0.clone(), text };
+                    let error = CallError { url: self.servers[link.server].url.clone(), text };
                     if let Some(input) = link.calls.remove(&stream) {
                         input.borrow_mut().result = Some(if code == 0 { Ok(()) } else { Err(error) });
                     }
@@ -214,7 +226,7 @@ impl Links {
     /// Fails all calls of a connection that no longer exists.
     pub fn on_closed(&mut self, id: LinkId, reason: &str) {
         let Some(link) = self.by_id.remove(&id) else { return };
-        let error = CallError { url: self.servers[link.server].0.clone(), text: reason.to_owned() };
+        let error = CallError { url: self.servers[link.server].url.clone(), text: reason.to_owned() };
         link.calls.values().for_each(|input| input.borrow_mut().result = Some(Err(error.clone())));
     }
 
@@ -223,10 +235,10 @@ impl Links {
         self.on_closed(id, reason);
     }
 
-    /// Closes a server's shared connection if it has received nothing for `SILENCE_MAX`.
+    /// Closes a server's shared connection if it has received nothing for `IDLE_TIMEOUT`.
     pub fn close_if_silent(&mut self, now: Nanos, server: usize) {
-        if self.shared_link(server).is_some_and(|link| now.since(link.last_received_at) >= SILENCE_MAX)
-            && let Some(id) = self.servers[server].2
+        if self.shared_link(server).is_some_and(|link| now.since(link.last_received_at) >= IDLE_TIMEOUT)
+            && let Some(id) = self.servers[server].shared_link
         {
             self.close(id, "it does not respond");
         }
@@ -297,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_huge_response_to_a_write_fails_only_its_own_call() {
-        let servers = vec![("old".into(), "old".into(), None)];
+        let servers = vec![Server { url: "etcd".into(), address: "etcd".into(), shared_link: None }];
         let links = Rc::new(RefCell::new(Links { servers, by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }));
         let request = CallSpec { path: "/etcdserverpb.KV/Txn", messages: &[b""], token: b"", timeout: Some(ms(1)) };
         let [huge, other] = [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));

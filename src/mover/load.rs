@@ -12,7 +12,7 @@ use quorate_wire::etcd::{EmptyRequest, SnapshotResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::leases;
-use crate::shared::{CommitReply, Shared, ms};
+use crate::shared::{CommitReply, LoadProgress, Shared, ms};
 use crate::snapshot::{self, ChecksumVerifier, Spool};
 
 /// The size limits of one command, which keep its apply turn short. A single change may exceed `BYTES_MAX`.
@@ -79,9 +79,9 @@ pub async fn clear(shared: &Shared) -> Result<()> {
 }
 
 pub async fn run(shared: &Shared) -> Result<()> {
-    shared.leader.borrow_mut().load_progress = ("clearing", 0, 0);
+    shared.leader.borrow_mut().load_progress = LoadProgress { step: "clearing", bytes: 0, total_bytes: 0 };
     clear(shared).await?;
-    let (mut database, length) = download(shared, shared.best_member()?).await?;
+    let (mut database, total_bytes) = download(shared, shared.best_member()?).await?;
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
     leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
@@ -91,7 +91,7 @@ pub async fn run(shared: &Shared) -> Result<()> {
             revision = change.revision.main.max(revision);
             let key_change = snapshot::to_key_change(&change);
             if batch.is_full_for(&key_change)? {
-                shared.leader.borrow_mut().load_progress = ("replicating", bytes, length);
+                shared.leader.borrow_mut().load_progress = LoadProgress { step: "replicating", bytes, total_bytes };
                 batch.propose(shared, |changes| MoveOp::Load { changes }).await?;
             }
             if !change.key.is_empty() {
@@ -132,7 +132,8 @@ async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Sp
     {
         spool.append(&blob).map_err(Error::Spool)?;
         checksum.update(&blob);
-        shared.leader.borrow_mut().load_progress = ("downloading", spool.length(), spool.length() + remaining_bytes);
+        let (bytes, total_bytes) = (spool.length(), spool.length() + remaining_bytes);
+        shared.leader.borrow_mut().load_progress = LoadProgress { step: "downloading", bytes, total_bytes };
     }
     if !checksum.is_valid() {
         return Err(Error::SnapshotChecksum(call.url.clone()));

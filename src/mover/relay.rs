@@ -33,8 +33,9 @@ pub struct ReadBarrier {
     last_started: u64,
     /// The last round that has finished, successfully or not.
     last_finished: u64,
-    /// The last successful round, and the revision that it read.
-    last_success: (u64, u64),
+    last_succeeded: u64,
+    /// The revision that the last successful round has read.
+    revision: u64,
 }
 
 /// The responses to a call, and the switch count at the time that the call was sent.
@@ -69,7 +70,7 @@ impl Relay<'_> {
     /// Returns the result for a request that can no longer be sent to etcd, or `None` if it still can. The request has not been
     /// executed.
     fn abort_result(&self) -> Option<RelayResult> {
-        let (shared, phase) = (self.shared, self.shared.view().move_state.phase);
+        let (shared, phase) = (self.shared, self.shared.applied().move_state.phase);
         let has_elapsed = |duration| shared.is_past(self.received_at.plus(duration));
         match phase {
             Phase::None | Phase::Leading => Some(RelayResult::Retry),
@@ -90,13 +91,13 @@ impl Relay<'_> {
     async fn send(&self, path: &str, messages: &[&[u8]]) -> Result<SourceResponse, RelayResult> {
         let (shared, is_auth_enabled) = (self.shared, self.request.is_auth_enabled);
         loop {
-            let is_following = || shared.view().move_state.phase == Phase::Following;
+            let is_following = || shared.applied().move_state.phase == Phase::Following;
             let member = shared
                 .wait_for(|| {
                     self.abort_result().map(Err).or(shared.best_member().ok().filter(|_| is_following()).map(Ok))
                 })
                 .await?;
-            let switches = shared.view().move_state.switches;
+            let switches = shared.applied().move_state.switches;
             // Send the mover's token only if the request was authorized with authentication on. Otherwise a late request could
             // reach etcd after a switch has locked clients out, or an unauthenticated request could act as root.
             let token = if is_auth_enabled { shared.token.borrow().clone() } else { Vec::new() };
@@ -133,11 +134,13 @@ impl Relay<'_> {
         // Acknowledge the write only once the local copy has its revision. If this cluster has become the primary meanwhile, it
         // has etcd's revisions only up to `switch_revision`, and a later write is lost.
         let is_copied = || {
-            let view = shared.view();
-            match view.move_state.switches.wrapping_sub(switches) {
-                0 => (view.move_state.is_following() && view.revision >= revision && view.compacted >= compacted)
+            let applied = shared.applied();
+            match applied.move_state.switches.wrapping_sub(switches) {
+                0 => (applied.move_state.is_following()
+                    && applied.revision >= revision
+                    && applied.compacted >= compacted)
                     .then_some(true),
-                switch_count => Some(switch_count == 1 && revision <= view.move_state.switch_revision),
+                switch_count => Some(switch_count == 1 && revision <= applied.move_state.switch_revision),
             }
         };
         match shared.timeout(WAIT_MAX, shared.wait_for(is_copied)).await {
@@ -169,7 +172,7 @@ impl Relay<'_> {
         let results = renewals
             .iter()
             .map(|[_, permission]| if *permission == ops::DENIED { Some(*permission) } else { ttls.next() });
-        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.view().revision, |out| {
+        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.applied().revision, |out| {
             put_u64s(out, results.flatten())
         })))
     }
@@ -198,13 +201,13 @@ impl Relay<'_> {
         let revision = shared
             .wait_for(|| {
                 let barrier = &mut *shared.barrier.borrow_mut();
-                let ready_revision = (barrier.last_success.0 >= next_round).then_some(barrier.last_success.1);
+                let ready_revision = (barrier.last_succeeded >= next_round).then_some(barrier.revision);
                 barrier.is_requested |= ready_revision.is_none()
                     && (barrier.last_started < next_round || barrier.last_started == barrier.last_finished);
                 ready_revision
             })
             .await;
-        shared.wait_until(|| shared.view().move_state.is_following() && shared.view().revision >= revision).await;
+        shared.wait_until(|| shared.applied().move_state.is_following() && shared.applied().revision >= revision).await;
         RelayResult::CaughtUp
     }
 }
@@ -226,7 +229,11 @@ pub async fn run_read_barrier(shared: &Shared) {
         let round = shared.barrier.borrow().last_started + 1;
         shared.barrier.borrow_mut().last_started = round;
         match shared.source_revision(member).await {
-            Ok(revision) => shared.barrier.borrow_mut().last_success = (round, revision),
+            Ok(revision) => {
+                let barrier = &mut *shared.barrier.borrow_mut();
+                barrier.last_succeeded = round;
+                barrier.revision = revision;
+            }
             Err(_) => shared.sleep(RETRY_INTERVAL).await,
         }
         shared.barrier.borrow_mut().last_finished = round;

@@ -25,14 +25,20 @@ const JOINED_MAX: usize = 8;
 const JOINED_STEPS_MAX: usize = 8;
 const JOINED_BYTES_MAX: usize = 16 << 10;
 
+#[derive(Clone, Default)]
+struct KeyAt {
+    key: Vec<u8>,
+    revision: u64,
+}
+
 /// The key states that show that etcd has reached the last converted revision. The next request compares against them.
 #[derive(Default)]
 pub struct OrderGuards {
     /// The key and revision of the last put, unless the key has been deleted since. No earlier state matches this guard.
-    last_put: Option<(Vec<u8>, u64)>,
+    last_put: Option<KeyAt>,
     /// The deleted key and its create revision, if the last change was a deletion. This guard also matches states before the
     /// key's creation.
-    last_deletion: Option<(Vec<u8>, u64)>,
+    last_deletion: Option<KeyAt>,
 }
 
 /// The changes of one revision.
@@ -41,7 +47,7 @@ pub struct RevisionChanges {
     pub number: u64,
     steps: Vec<Step>,
     /// The first key, and its mod revision before this revision.
-    first_key: (Vec<u8>, u64),
+    first_key: KeyAt,
     /// The create revision of the key that was deleted last.
     deleted_create_revision: u64,
     /// The lease of all keys, if the revision only deletes keys of one lease. Otherwise 0.
@@ -90,7 +96,7 @@ impl RevisionChanges {
         let (key, lease) = (change.record.key.to_vec(), if change.is_deletion { lease } else { 0 });
         if self.steps.is_empty() {
             self.number = change.revision.0;
-            self.first_key = (key.clone(), mod_revision);
+            self.first_key = KeyAt { key: key.clone(), revision: mod_revision };
             self.revoked_lease = lease;
         } else if self.revoked_lease != lease {
             self.revoked_lease = 0;
@@ -119,30 +125,36 @@ impl RevisionChanges {
             revoked_lease,
             has_duplicate_key,
         } = self;
-        let put_revision = order_guards.last_put.as_ref().map_or(0, |put| put.1);
+        let put_revision = order_guards.last_put.as_ref().map_or(0, |put| put.revision);
         let deletion = order_guards.last_deletion.take().filter(|_| put_revision + 1 < number);
+        // The guard for a deletion also holds before the key was created. Unless the last put rules that out, wait for the
+        // creation.
         let required_revision = deletion
             .as_ref()
-            .map(|deletion| deletion.1)
+            .map(|deletion| deletion.revision)
             .filter(|create_revision| *create_revision > put_revision)
             .unwrap_or(0);
-        let guards = [order_guards.last_put.clone(), deletion.map(|(key, _)| (key, 0)), Some(first_key)];
-        let compare = |(key, mod_revision)| Compare {
+        let guards = [
+            order_guards.last_put.clone(),
+            deletion.map(|deletion| KeyAt { revision: 0, ..deletion }),
+            Some(first_key),
+        ];
+        let compare = |KeyAt { key, revision }| Compare {
             key,
             end: Vec::new(),
             op: CompareOp::Equal,
-            target: Target::Mod(mod_revision),
+            target: Target::Mod(revision),
         };
         let mut nodes = vec![Node { compares: guards.into_iter().flatten().map(compare).collect(), ..Node::default() }];
         for step in &steps {
             match step {
-                Step::Put(put) => order_guards.last_put = Some((put.key.clone(), number)),
-                Step::Delete(delete) => drop(order_guards.last_put.take_if(|put| put.0 == delete.key)),
+                Step::Put(put) => order_guards.last_put = Some(KeyAt { key: put.key.clone(), revision: number }),
+                Step::Delete(delete) => drop(order_guards.last_put.take_if(|put| put.key == delete.key)),
                 _ => {}
             }
         }
         if let Some(Step::Delete(delete)) = steps.last() {
-            order_guards.last_deletion = Some((delete.key.clone(), create_revision));
+            order_guards.last_deletion = Some(KeyAt { key: delete.key.clone(), revision: create_revision });
         }
         if has_duplicate_key {
             steps = nest_steps(steps, 1, &mut nodes); // etcd accepts a duplicate key only in separate nested transactions.

@@ -5,8 +5,8 @@ use quorate_realms::kv::move_state::Phase;
 use serde_json::{Value, json};
 
 use crate::mailbox::MoveCommand;
-use crate::shared::{Shared, ms};
-use crate::source::SEAL_USER;
+use crate::shared::{LoadProgress, Shared, ms};
+use crate::source::{ClientCounts, SEAL_USER};
 use crate::verification::{self, AGE_MAX_MS};
 
 /// The maximum lag for a green status.
@@ -50,7 +50,7 @@ pub fn alarms(shared: &Shared) -> Vec<String> {
 
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
 pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
-    let (state, view, mut blockers) = (shared.move_state(), shared.view(), Vec::new());
+    let (state, applied, mut blockers) = (shared.move_state(), shared.applied(), Vec::new());
     let mut add = |is_transient, text: &str| blockers.push(Blocker { text: text.to_owned(), is_transient });
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
         add(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
@@ -87,13 +87,13 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         add(true, "etcd is still sealed from the last switch");
     }
     let MoveCommand::Switch { ignore_clients, is_port_closed, .. } = command else { return blockers };
-    if view.is_nearly_full {
+    if applied.is_nearly_full {
         add(
             false,
             "the history or the data is near this cluster's limit: compact etcd, or raise --etcd-retention and --etcd-quota",
         );
     }
-    if view.is_auth_enabled && !is_port_closed {
+    if applied.is_auth_enabled && !is_port_closed {
         add(
             false,
             "etcd's users could write there after the switch: close its client port to them, and pass --port-closed",
@@ -102,11 +102,11 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !ignore_clients)
     {
         match member.client_counts {
-            Some((0, _)) => {}
+            Some(ClientCounts { watches: 0, .. }) => {}
             None if !member.is_counted => {
                 add(true, &format!("the clients of {} have not been counted yet", server.url()))
             }
-            Some((watches, _)) => {
+            Some(ClientCounts { watches, .. }) => {
                 add(
                     false,
                     &format!(
@@ -136,18 +136,18 @@ pub async fn publish(shared: &Shared) {
             next_sample = shared.now().plus(ms(1000));
         }
         publish_now(shared);
-        let phase_and_epoch = || (shared.move_state().phase, shared.view().leader_epoch);
+        let phase_and_epoch = || (shared.move_state().phase, shared.applied().leader_epoch);
         let published = phase_and_epoch();
         shared.timeout(ms(250), shared.wait_until(|| phase_and_epoch() != published)).await;
     }
 }
 
 pub fn publish_now(shared: &Shared) {
-    let (state, view) = (shared.move_state(), shared.view());
-    let mismatches = view.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
+    let (state, applied) = (shared.move_state(), shared.applied());
+    let mismatches = applied.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
     let seal = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
     shared.mailbox.publish(
-        view.leader_epoch.is_some(),
+        applied.leader_epoch.is_some(),
         report(shared),
         json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal }),
     );
@@ -166,8 +166,8 @@ fn members(shared: &Shared) -> Vec<Value> {
             "is_leader": status.leader == status.id,
             "bytes": status.db_size,
             "revision": status.revision,
-            "watches": member.client_counts.map(|clients| clients.0),
-            "keep_alives": member.client_counts.map(|clients| clients.1),
+            "watches": member.client_counts.map(|counts| counts.watches),
+            "keep_alives": member.client_counts.map(|counts| counts.keep_alives),
         }),
         Err(reason) => json!({ "url": server.url(), "error": reason }),
     });
@@ -175,7 +175,7 @@ fn members(shared: &Shared) -> Vec<Value> {
 }
 
 fn report(shared: &Shared) -> Value {
-    let (state, view, leader, lag) = (shared.move_state(), shared.view(), shared.leader.borrow(), lag(shared));
+    let (state, applied, leader, lag) = (shared.move_state(), shared.applied(), shared.leader.borrow(), lag(shared));
     let (primary, next_step, command) = match state.phase {
         Phase::None => ("quorate", Some("start"), None),
         Phase::Loading => ("etcd", None, None),
@@ -194,26 +194,26 @@ fn report(shared: &Shared) -> Value {
     let is_healthy = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
         && lag.is_some_and(|lag| lag < LAG_MAX)
         && shared.best_member().is_ok()
-        && (view.leader_epoch.is_none() || !verification::is_missing(shared));
+        && (applied.leader_epoch.is_none() || !verification::is_missing(shared));
     let etcd_revision =
         shared.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
     let lag_revisions = match state.is_following() {
-        true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(view.revision)),
-        false => leader.replicated_revision.map(|replicated| view.revision.saturating_sub(replicated)),
+        true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied.revision)),
+        false => leader.replicated_revision.map(|replicated| applied.revision.saturating_sub(replicated)),
     };
     let errors: Vec<String> = leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
-    let (step, bytes, total) = leader.load_progress;
+    let LoadProgress { step, bytes, total_bytes } = leader.load_progress;
     let has_switched = matches!(state.phase, Phase::Leading | Phase::Returning);
     json!({
         "from": "etcd",
         "phase": phase_name(state.phase),
         "primary": primary,
         "health": if has_failed { "red" } else if is_healthy { "green" } else { "yellow" },
-        "revision": view.revision,
-        "compacted": view.compacted,
-        "keys": view.keys,
-        "leases": view.leases,
-        "bytes": view.bytes,
+        "revision": applied.revision,
+        "compacted": applied.compacted,
+        "keys": applied.keys,
+        "leases": applied.leases,
+        "bytes": applied.bytes,
         "members": members(shared),
         "lag": { "ms": lag.map(Nanos::as_millis), "revisions": lag_revisions, "history": leader.lag_history },
         "verification": state.verification.as_ref().map(|verification| json!({
@@ -222,14 +222,18 @@ fn report(shared: &Shared) -> Value {
             "equal": verification.failure.is_none(),
             "failure": verification.failure,
         })),
-        "load": (state.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total })),
-        "rollback": has_switched.then(|| json!({ "possible": state.close_reason.is_none(), "reason": state.close_reason, "blockers": rollback_blockers })),
+        "load": (state.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total_bytes })),
+        "rollback": has_switched.then(|| json!({
+            "possible": state.close_reason.is_none(),
+            "reason": state.close_reason,
+            "blockers": rollback_blockers,
+        })),
         "errors": errors.join("\n"),
         "compare": {
             "one_in": state.sample_interval,
-            "reads": view.comparison.reads,
-            "skipped": view.comparison.skipped,
-            "differences": view.comparison.mismatches,
+            "reads": applied.comparison.reads,
+            "skipped": applied.comparison.skipped,
+            "differences": applied.comparison.mismatches,
         },
         "next": { "step": next_step, "blockers": blockers },
     })

@@ -12,7 +12,7 @@ use quorate_wire::etcd::{CompactionRequest, rpc};
 use crate::error::{Error, Result};
 use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
 use crate::send::{QueuedRequest, Sender};
-use crate::shared::{Shared, ms};
+use crate::shared::{LeaseSync, Shared, ms};
 use crate::{fence, follow, leases, verification};
 
 /// The limits on queued requests that etcd has not confirmed yet.
@@ -45,7 +45,7 @@ pub async fn run(shared: &Shared) {
         }
     });
     let lag = shared.run_periodically("", ms(200), async || {
-        let revision = shared.view().revision;
+        let revision = shared.applied().revision;
         shared.record_lag(|| shared.leader.borrow().replicated_revision >= Some(revision)).await;
         Ok(())
     });
@@ -106,11 +106,11 @@ impl ReverseReplicator<'_> {
     async fn enqueue_loop(&self, mut last_queued: u64) -> Result<()> {
         let (shared, mut guards, mut compacted, mut next_sync_at) = (self.shared, OrderGuards::default(), 0, Nanos(0));
         let is_sync_requested =
-            || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.0;
+            || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.request;
         loop {
             shared
                 .wait_until(|| {
-                    shared.view().revision > last_queued || is_sync_requested() || shared.is_past(next_sync_at)
+                    shared.applied().revision > last_queued || is_sync_requested() || shared.is_past(next_sync_at)
                 })
                 .await;
             let (sync_request, start) = (shared.leader.borrow().lease_sync_requests, shared.now());
@@ -130,7 +130,7 @@ impl ReverseReplicator<'_> {
                         .await
                         .or_else(|failure| failure.ignore("has been compacted"))?;
                 }
-                shared.leader.borrow_mut().last_lease_sync = (sync_request, last_queued);
+                shared.leader.borrow_mut().last_lease_sync = LeaseSync { request: sync_request, revision: last_queued };
                 shared.clear_error("replicating to etcd");
                 next_sync_at = shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
             }

@@ -45,8 +45,7 @@ pub struct LeaderState {
     pub owner: u64,
     /// The latest error of each task that is failing.
     pub task_errors: BTreeMap<&'static str, String>,
-    /// The current step of the snapshot load, the bytes processed, and the total bytes.
-    pub load_progress: (&'static str, u64, u64),
+    pub load_progress: LoadProgress,
     /// Whether an operator command has paused the tasks of the current phase.
     pub is_paused: bool,
     /// The latest measured replication lag.
@@ -65,8 +64,7 @@ pub struct LeaderState {
     pub replicated_revision: Option<u64>,
     /// The number of requests to synchronize etcd's leases.
     pub lease_sync_requests: u64,
-    /// The request number and the revision of the last completed lease synchronization.
-    pub last_lease_sync: (u64, u64),
+    pub last_lease_sync: LeaseSync,
     /// Counts the restarts of replication in either direction. Each restart invalidates the last verification.
     pub restart_count: u64,
     /// The connections that were open when this mover began its last verification.
@@ -75,6 +73,22 @@ pub struct LeaderState {
     pub resume_revision: u64,
     /// The alarms on etcd that the mover did not raise.
     pub foreign_alarms: Vec<String>,
+}
+
+/// The progress of the snapshot load.
+#[derive(Clone, Copy, Default)]
+pub struct LoadProgress {
+    pub step: &'static str,
+    pub bytes: u64,
+    pub total_bytes: u64,
+}
+
+/// A completed synchronization of etcd's leases.
+#[derive(Clone, Copy, Default)]
+pub struct LeaseSync {
+    /// The value of `LeaderState::lease_sync_requests` when it began.
+    pub request: u64,
+    pub revision: u64,
 }
 
 /// The reply to a command that took effect.
@@ -101,7 +115,7 @@ pub struct Shared {
     pub leader: RefCell<LeaderState>,
     pub barrier: RefCell<ReadBarrier>,
     pub samples: RefCell<Samples>,
-    view: RefCell<AppliedState>,
+    applied: RefCell<AppliedState>,
     /// The newest move state seen in the applied state or in a reply.
     move_state: RefCell<MoveState>,
     reply_slots: RefCell<BTreeMap<u32, ReplySlot>>,
@@ -129,7 +143,7 @@ impl Shared {
             leader: RefCell::default(),
             barrier: RefCell::default(),
             samples: RefCell::default(),
-            view: RefCell::default(),
+            applied: RefCell::default(),
             move_state: RefCell::default(),
             reply_slots: RefCell::default(),
             last_request_id: Cell::new(0),
@@ -145,9 +159,9 @@ impl Shared {
         self.now.set(now);
         self.wall_ms.set(wall_ms);
         self.turn_count.set(self.turn_count.get() + 1);
-        let view = self.channels.state();
-        self.update_move_state(&view.move_state);
-        self.view.replace(view);
+        let applied = self.channels.state();
+        self.update_move_state(&applied.move_state);
+        self.applied.replace(applied);
     }
 
     /// Calls `poll_tasks` until no task makes progress. Returns the earliest deadline of any task.
@@ -180,8 +194,8 @@ impl Shared {
     }
 
     /// This node's applied state.
-    pub fn view(&self) -> Ref<'_, AppliedState> {
-        self.view.borrow()
+    pub fn applied(&self) -> Ref<'_, AppliedState> {
+        self.applied.borrow()
     }
 
     pub fn move_state(&self) -> Ref<'_, MoveState> {

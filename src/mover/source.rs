@@ -36,12 +36,18 @@ pub struct MemberStatus {
     pub is_learner: bool,
 }
 
+/// The numbers of watches and keep-alive streams that other clients have on a member.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientCounts {
+    pub watches: u64,
+    pub keep_alives: u64,
+}
+
 #[derive(Clone, Debug)]
 pub struct SourceMember {
     /// The latest status, or the reason why it is unknown.
     pub status: Result<MemberStatus, String>,
-    /// The numbers of other clients' watches and keep-alive streams.
-    pub client_counts: Option<(u64, u64)>,
+    pub client_counts: Option<ClientCounts>,
     /// Whether the last request for the member's metrics completed in time.
     pub is_counted: bool,
 }
@@ -280,11 +286,11 @@ impl Shared {
     /// Keeps the status of all members current while this node may need them.
     pub async fn poll_members(&self) {
         let is_needed = || {
-            let (state, view) = (self.move_state(), self.view());
+            let (state, applied) = (self.move_state(), self.applied());
             match state.phase {
                 Phase::None => false,
                 Phase::Leading => {
-                    view.leader_epoch.is_some() || state.is_reverse_replicating() && state.sample_interval > 0
+                    applied.leader_epoch.is_some() || state.is_reverse_replicating() && state.sample_interval > 0
                 }
                 _ => true,
             }
@@ -308,8 +314,8 @@ impl Shared {
             self.members.borrow_mut()[member].is_counted = page.is_some();
             let own_watches = u64::from(self.leader.borrow().watch_member == Some(member));
             let client_counts = page.flatten().as_deref().and_then(parse_client_counts);
-            self.members.borrow_mut()[member].client_counts =
-                client_counts.map(|(watches, streams)| (watches.saturating_sub(own_watches), streams));
+            self.members.borrow_mut()[member].client_counts = client_counts
+                .map(|counts| ClientCounts { watches: counts.watches.saturating_sub(own_watches), ..counts });
         };
         join_all((0..self.config.servers.len()).map(count)).await;
     }
@@ -329,13 +335,14 @@ impl Shared {
     }
 }
 
-/// The numbers of watches and of open keep-alive streams on a metrics page.
-fn parse_client_counts(page: &str) -> Option<(u64, u64)> {
+/// Reads the counts from a metrics page. They include the mover's own watch.
+fn parse_client_counts(page: &str) -> Option<ClientCounts> {
     let sum_metric = |name: &str, label: &str| {
         let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).reduce(|a, b| a + b)
     };
     let [started, handled] = ["grpc_server_started_total", "grpc_server_handled_total"]
         .map(|name| sum_metric(name, "\"LeaseKeepAlive\"").unwrap_or(0.0));
-    Some((sum_metric("etcd_debugging_mvcc_watcher_total", "")? as u64, (started - handled) as u64))
+    let watches = sum_metric("etcd_debugging_mvcc_watcher_total", "")? as u64;
+    Some(ClientCounts { watches, keep_alives: (started - handled) as u64 })
 }

@@ -10,13 +10,13 @@ use crate::shared::{Shared, ms};
 use crate::{fence, follow, leases, report, verification};
 
 /// The maximum time that a command waits for transient blockers to clear.
-const PREPARATION_MAX: Nanos = ms(30_000);
+const PREPARATION_TIMEOUT: Nanos = ms(30_000);
 /// If etcd has not caught up after this long, a rollback throttles writes by pausing them repeatedly for `THROTTLE_PAUSE`.
 const THROTTLE_AFTER: Nanos = ms(1000);
 const THROTTLE_PAUSE: Nanos = ms(500);
 /// Above this backlog of revisions, throttling fails early if etcd is too slow to catch up. For a smaller backlog, one pause
 /// gives no reliable estimate.
-const BACKLOG_SMALL: u64 = 20_000;
+const SMALL_BACKLOG: u64 = 20_000;
 
 /// Runs one step and reports its duration.
 async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
@@ -26,9 +26,9 @@ async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = R
     Ok(result)
 }
 
-/// Waits until `command` has no blockers. Fails on a permanent blocker or after `PREPARATION_MAX`.
+/// Waits until `command` has no blockers. Fails on a permanent blocker or after `PREPARATION_TIMEOUT`.
 async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<()> {
-    let (deadline, throttle_at) = (shared.now().plus(PREPARATION_MAX), shared.now().plus(THROTTLE_AFTER));
+    let (deadline, throttle_at) = (shared.now().plus(PREPARATION_TIMEOUT), shared.now().plus(THROTTLE_AFTER));
     let mut has_throttled = false;
     loop {
         let blockers = report::find_blockers(shared, command);
@@ -65,7 +65,7 @@ async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
     let (progress, backlog) = (replicated().saturating_sub(start_revision), revision.saturating_sub(replicated()));
     if has_caught_up {
         shared.leader.borrow_mut().lag = Some(Nanos(0));
-    } else if backlog > BACKLOG_SMALL
+    } else if backlog > SMALL_BACKLOG
         && backlog / progress.max(1) > 4 * (deadline.since(shared.now()).0 / THROTTLE_PAUSE.0)
     {
         return Err(Error::Backlog(backlog));
@@ -93,7 +93,7 @@ async fn with_writes_paused(shared: &Shared, pause_max: Nanos, steps: impl Futur
 /// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write pause.
 pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     let is_real = command != MoveCommand::Rehearse;
-    let pause_max = if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_MAX };
+    let pause_max = if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_TIMEOUT };
     timed_step(shared, "checking etcd", async {
         let guard = shared.copy_lock.lock(shared).await;
         shared.count_clients().await;
@@ -125,7 +125,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
 
 async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
     let connection = verification::verified_connection(shared, member).ok_or(Error::NotVerified)?;
-    let needs_seal = is_real && !shared.view().is_auth_enabled;
+    let needs_seal = is_real && !shared.applied().is_auth_enabled;
     if needs_seal {
         timed_step(shared, "preparing the seal", fence::prepare_seal(shared, member)).await?;
     }
@@ -135,7 +135,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         let etcd_leases = leases::copy(shared, member).await?;
         if is_real {
             leases::keep_alive(shared, &etcd_leases);
-            shared.timeout(PREPARATION_MAX, leases::await_renewals(shared)).await.ok_or(Error::SourceTimeout)?;
+            shared.timeout(PREPARATION_TIMEOUT, leases::await_renewals(shared)).await.ok_or(Error::SourceTimeout)?;
         }
         Ok(())
     })
@@ -152,7 +152,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
             }
         };
         timed_step(shared, &format!("catching up to revision {revision}"), async {
-            shared.wait_until(|| shared.view().revision >= revision).await;
+            shared.wait_until(|| shared.applied().revision >= revision).await;
             Ok(())
         })
         .await?;
@@ -195,10 +195,8 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         let revision = timed_step(shared, "sending the last changes and leases", async {
             let sync_request = shared.leader.borrow().lease_sync_requests + 1;
             shared.leader.borrow_mut().lease_sync_requests = sync_request;
-            Ok(shared
-                .wait_for(|| Some(shared.leader.borrow().last_lease_sync).filter(|sync| sync.0 >= sync_request))
-                .await
-                .1)
+            shared.wait_until(|| shared.leader.borrow().last_lease_sync.request >= sync_request).await;
+            Ok(shared.leader.borrow().last_lease_sync.revision)
         })
         .await?;
         timed_step(shared, &format!("handing over at revision {revision}"), async {

@@ -49,8 +49,8 @@ impl Decoder {
         self.table_bytes + self.scratch.capacity()
     }
 
-    /// Calls `on_header` with every name and value of a complete block. After an error the connection must close, because the dynamic
-    /// table no longer matches the peer's.
+    /// Calls `on_header` with every name and value of a complete block. After an error the connection must close, because the
+    /// dynamic table no longer matches the peer's.
     pub fn decode(&mut self, mut block: &[u8], mut on_header: impl FnMut(&[u8], &[u8])) -> Result<(), DecodeError> {
         // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit allows any use of the static
         // table, but only a few repetitions of large dynamic entries.

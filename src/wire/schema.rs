@@ -126,7 +126,7 @@ macro_rules! enums {
 /// - `as NAME` after the number declares an associated constant with that number.
 /// - `TYPE` is a scalar type of protobuf, the name of a message, `(enum NAME)`, `(optional TYPE)`, or `[TYPE]` for a repeated
 ///   field. `as_u64` is an `int64` that the struct holds in a `u64`, such as a revision or a lease id.
-/// - `oneof(FIRST, LAST)` after the name of the message marks these field numbers as a oneof. The struct has an `Option` for each.
+/// - `oneof(FIRST, LAST)` after the name of the message marks these fields as a oneof. The struct has an `Option` for each.
 macro_rules! messages {
     ($(
         $(#[$attribute:meta])*
@@ -173,7 +173,8 @@ macro_rules! messages {
     (@kind $Message:ident) => { $crate::schema::Kind::Message(<$Message as $crate::schema::HasSchema>::schema) };
 }
 
-/// Builds the struct for `messages!`. A macro cannot expand to a single field, so each step adds one field to those in the braces.
+/// Builds the struct for `messages!`. A macro cannot expand to a single field, so each step adds one field to those in the
+/// braces.
 macro_rules! message_struct {
     ([$(#[$attribute:meta])* $Name:ident] { $($done:tt)* }) => {
         $(#[$attribute])*

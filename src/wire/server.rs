@@ -363,8 +363,8 @@ impl<C> Server<C> {
         Ok(())
     }
 
-    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `window_delta_max` cannot rule
-    /// that out.
+    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `window_delta_max` cannot
+    /// rule that out.
     fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
@@ -474,7 +474,8 @@ impl<C> Server<C> {
         out.extend_from_slice(headers);
     }
 
-    /// Sends the data that `write` appends on an open stream. Data beyond the send windows or beyond `capacity` bytes is buffered.
+    /// Sends the data that `write` appends on an open stream. Data beyond the send windows or beyond `capacity` bytes is
+    /// buffered.
     pub fn send(&mut self, stream: u32, capacity: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let Some(index) = self.stream_index(stream) else { return };
         let state = &mut self.streams[index];
@@ -528,7 +529,8 @@ impl<C> Server<C> {
         }
     }
 
-    /// Sends buffered output in round-robin order, within the send windows and `capacity`. Returns true if `capacity` was the limit.
+    /// Sends buffered output in round-robin order, within the send windows and `capacity`. Returns true if `capacity` was the
+    /// limit.
     pub fn flush(&mut self, capacity: usize, out: &mut Vec<u8>) -> bool {
         let limit = out.len().saturating_add(capacity);
         let mut index = self.streams.partition_point(|stream| stream.id < self.next_stream_id);

@@ -15,7 +15,7 @@ use crate::codec::http1::{BODY_MAX, HttpRequest, ParseResult, cors_headers};
 use crate::codec::methods::{Method, RequestHeaders};
 use crate::codec::probes::Probe;
 use crate::codec::records::{Header, member_id};
-use crate::codec::schema;
+use crate::codec::schema::{self, GatewayRoute};
 use crate::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
 use crate::metrics::Scrape;
 use crate::passwords::Job;
@@ -167,7 +167,7 @@ impl Session {
         let origin = door.config.cors_origin(origin);
         // Probes need no authentication, so their tokens are ignored.
         let (method, token) = match &route {
-            Route::Call { call, .. } => (call.0, token),
+            Route::Call { call, .. } => (call.method, token),
             Route::V2(v2) if v2.is_long_poll() => (Method::Watch, None),
             _ => (Method::Status, None),
         };
@@ -221,7 +221,7 @@ impl Session {
         }
         let body = std::mem::take(body);
         conn.needs_permit |= call.is_none() && !cx.can_admit();
-        let Some((method, request, _)) = call else { return self.execute_v2(door, cx, stream, &body) };
+        let Some(GatewayRoute { method, request, .. }) = call else { return self.execute_v2(door, cx, stream, &body) };
         // Estimate the number of values from the punctuation. Keys and values are in base64, which has none of these characters.
         let values = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
         if values > JSON_VALUES_MAX {

@@ -8,6 +8,7 @@
 mod calls;
 mod node;
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 pub use calls::write;
@@ -82,11 +83,16 @@ pub struct EdgeMetrics {
     pub leader_changes: Counter,
     /// Events that were sent to watchers.
     pub events: Counter,
-    probes: Mutex<Vec<HealthCheckStats>>,
+    /// The results of health checks, by endpoint and name of the check.
+    probes: Mutex<BTreeMap<(&'static str, &'static str), CheckResults>>,
 }
 
-/// The endpoint, the name of the check, whether its last run passed, and the `[failed, passed]` counts.
-type HealthCheckStats = (&'static str, &'static str, bool, [u64; 2]);
+#[derive(Debug, Default)]
+struct CheckResults {
+    has_passed_last: bool,
+    passed: u64,
+    failed: u64,
+}
 
 /// The counters of one method.
 #[derive(Debug)]
@@ -139,12 +145,10 @@ impl EdgeMetrics {
 
     pub fn on_probe(&self, endpoint: &'static str, check: &'static str, has_passed: bool) {
         let mut probes = self.probes.lock().expect("the lock is not poisoned");
-        let index = probes.iter().position(|probe| (probe.0, probe.1) == (endpoint, check)).unwrap_or_else(|| {
-            probes.push((endpoint, check, has_passed, [0; 2]));
-            probes.len() - 1
-        });
-        probes[index].2 = has_passed;
-        probes[index].3[usize::from(has_passed)] += 1;
+        let results = probes.entry((endpoint, check)).or_default();
+        results.has_passed_last = has_passed;
+        results.passed += u64::from(has_passed);
+        results.failed += u64::from(!has_passed);
     }
 
     pub fn on_call_end(&self, method: Method, code: u8, duration: Option<Nanos>) {

@@ -1,7 +1,7 @@
 //! Helpers that send writes and queries to the realms and decode their replies.
 //!
-//! Each write or query carries a token that comes back with its reply. The low 32 bits hold the stream id, and the bits above select
-//! the handler. This token is unrelated to auth tokens.
+//! Each write or query carries a token that comes back with its reply. The low 32 bits hold the stream id, and the bits above
+//! select the handler. This token is unrelated to auth tokens.
 
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core::{self, Announcement};

@@ -132,9 +132,9 @@ impl Session {
         else {
             return;
         };
-        let value = json::from_protobuf(call.2, message);
+        let value = json::from_protobuf(call.response, message);
         cx.spend(value.len() * JSON_BYTE_COST);
-        if !call.0.is_bidi_stream() && !call.0.is_server_stream() {
+        if !call.method.is_bidi_stream() && !call.method.is_server_stream() {
             *response = Some(value);
             return;
         }

@@ -5,8 +5,12 @@ use quorate_wire::schema::{HasSchema, Schema};
 
 use crate::codec::methods::Method;
 
-/// A gateway route: the method and the schemas of its request and response.
-pub type GatewayRoute = (Method, &'static Schema, &'static Schema);
+#[derive(Clone, Copy)]
+pub struct GatewayRoute {
+    pub method: Method,
+    pub request: &'static Schema,
+    pub response: &'static Schema,
+}
 
 macro_rules! paths {
     ($($($path:literal)|+ => $Method:ident($Request:ident) -> $Response:ident,)*) => {
@@ -17,7 +21,11 @@ macro_rules! paths {
         pub fn call(path: &str) -> Option<GatewayRoute> {
             let path = ["/v3", "/v3beta"].iter().find_map(|version| path.strip_prefix(version)?.strip_prefix('/'));
             Some(match path? {
-                $($($path)|+ => (Method::$Method, $Request::schema(), $Response::schema()),)*
+                $($($path)|+ => GatewayRoute {
+                    method: Method::$Method,
+                    request: $Request::schema(),
+                    response: $Response::schema(),
+                },)*
                 _ => return None,
             })
         }

@@ -143,7 +143,14 @@ fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
 }
 
 pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -> Vec<Value> {
-    let to_json = |etcd::Member { id, name, peer_urls, client_urls, .. }| json!({ "id": format!("{id:x}"), "name": name, "peerURLs": peer_urls, "clientURLs": client_urls });
+    let to_json = |member: etcd::Member| {
+        json!({
+            "id": format!("{:x}", member.id),
+            "name": member.name,
+            "peerURLs": member.peer_urls,
+            "clientURLs": member.client_urls,
+        })
+    };
     cluster::members(cluster_view, scheme, announcements).into_iter().map(to_json).collect()
 }
 

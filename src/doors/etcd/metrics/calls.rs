@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_observe::{Buckets, Counter, Kind, MetricsWriter};
 
-use super::{CODE_NAMES, EdgeMetrics, MethodMetrics};
+use super::{CODE_NAMES, CheckResults, EdgeMetrics, MethodMetrics};
 use crate::codec::methods::{METHODS, Method};
 
 /// etcd's names for the requests that pass through its log.
@@ -169,16 +169,16 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
 }
 
 fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
-    let mut totals = BTreeMap::<_, (bool, [u64; 2])>::from([(("health", ""), Default::default())]);
+    let mut totals = BTreeMap::from([(("health", ""), CheckResults::default())]);
     for edge in edges.0 {
-        for &(endpoint, check, has_passed, [failed, passed]) in
-            edge.probes.lock().expect("the lock is not poisoned").iter()
-        {
-            let total = totals.entry((endpoint, check)).or_default();
-            *total = (has_passed, [total.1[0] + failed, total.1[1] + passed]);
+        for (key, results) in edge.probes.lock().expect("the lock is not poisoned").iter() {
+            let total = totals.entry(*key).or_default();
+            total.has_passed_last = results.has_passed_last;
+            total.passed += results.passed;
+            total.failed += results.failed;
         }
     }
-    for ((endpoint, check), (has_passed, [failed, passed])) in totals {
+    for ((endpoint, check), CheckResults { has_passed_last, passed, failed }) in totals {
         if endpoint == "health" {
             writer.unprefixed(
                 Kind::Total,
@@ -202,7 +202,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             "etcd_server_healthcheck",
             "1 if the check passed last.",
             &labels,
-            u8::from(has_passed),
+            u8::from(has_passed_last),
         );
         for (status, count) in [("success", passed), ("error", failed)] {
             let labels = [("name", check), ("status", status), ("type", endpoint)];

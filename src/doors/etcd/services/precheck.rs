@@ -1,8 +1,8 @@
 //! Checks the permission for a call before the call writes to the log.
 //!
-//! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A user who may write at least one
-//! key could fill the log anyway. After one precheck, such a user's writes on that connection therefore skip it, until a call is
-//! denied or a user or role changes.
+//! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A user who may write at least
+//! one key could fill the log anyway. After one precheck, such a user's writes on that connection therefore skip it, until a call
+//! is denied or a user or role changes.
 
 use quorate_base::Nanos;
 use quorate_door::{Cx, WriteHeader};
