@@ -102,7 +102,7 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     assert_contains(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat()), &["fails its checksum"]);
     let mut client = start(&mut server);
     wait_until("the damage is found", || counter(&server, "damaged_leaves") == 1);
-    assert!(server.status()["damaged"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
+    assert!(server.status()["damaged_locations"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
     // The node serves the other keys, and exits when a client needs the damaged key.
     let served = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
     assert!((150..250).contains(&served), "{served}");

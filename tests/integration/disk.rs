@@ -95,7 +95,7 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     let mut client = cluster.node(leader).client();
     let status_number =
         |cluster: &Cluster, id, path| wait_for(path, || cluster.node(id).status().pointer(path)?.as_u64());
-    let keys = (status_number(&cluster, leader, "/disk/state_max") / 100 * 85) >> 15;
+    let keys = (status_number(&cluster, leader, "/disk/state_max_bytes") / 100 * 85) >> 15;
     // Retry, because writes are rejected while the leader drops history to free space.
     let mut overwrite = || {
         for key in 0..keys {
