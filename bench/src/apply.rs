@@ -3,14 +3,12 @@
 
 use anyhow::{Context, Result};
 use quorate_base::{Index, Nanos, Origin, Rng};
-use quorate_pipeline::apply::{COMMANDS_PER_COPY, COMMANDS_PER_TURN};
-use quorate_pipeline::snapshots::RECORDS_PER_STEP;
+use quorate_pipeline::apply::COMMANDS_PER_TURN;
 use quorate_realms::kv::ops::{Op, Put, Write};
 use quorate_realms::machine::{ApplyResult, Machine};
 use quorate_realms::{ApplyContext, Effects, kv};
 use quorate_runtime as runtime;
 use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
-use quorate_state::table::PREFETCH_KEYS_MAX;
 use quorate_state::{Command, Envelope, RealmId};
 
 use crate::cpu_time;
@@ -126,15 +124,9 @@ impl ApplyHarness<'_> {
         let ctx =
             ApplyContext { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..ApplyContext::default() };
         let (mut rest, mut unprefetched_len, mut applied) = (body, body.len(), 0);
-        let copied_before = self.machine.copied_pages();
-        let mut copied = 0;
-        while !rest.is_empty() && applied + copied * COMMANDS_PER_COPY < COMMANDS_PER_TURN {
+        while !rest.is_empty() && applied < COMMANDS_PER_TURN {
             if self.args.prefetch && rest.len() <= unprefetched_len {
                 unprefetched_len = rest.len() - self.machine.prefetch(rest);
-            }
-            // Counts page copies as often as the server does, and only while a snapshot is being written.
-            if self.snapshot.is_some() && applied.is_multiple_of(PREFETCH_KEYS_MAX) {
-                copied = (self.machine.copied_pages() - copied_before) as usize;
             }
             let command = Command::decode(&mut rest).context("cannot decode a command")?;
             while self.machine.apply(&ctx, &command, true, &mut self.effects)? == ApplyResult::Pending {}
@@ -143,7 +135,7 @@ impl ApplyHarness<'_> {
         self.machine.end_batch();
         if self.args.snapshots {
             let snapshot = self.snapshot.get_or_insert_with(|| self.machine.freeze(ctx.index));
-            if matches!(snapshot.advance(RECORDS_PER_STEP), EncodeStep::End) {
+            if matches!(snapshot.advance(COMMANDS_PER_TURN), EncodeStep::End) {
                 self.snapshot = None;
             }
         }

@@ -134,9 +134,6 @@ impl Disk for MemoryDisk {
     fn truncate(&mut self, _: u64, _: File, _: u64) {
         unreachable!("the log is never truncated")
     }
-    fn punch_holes(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
-        unreachable!("only page files release space")
-    }
     fn remove(&mut self, token: u64, file: File) {
         self.files.remove(&file);
         self.events.push(DiskEvent::Removed { token, result: Ok(()) });

@@ -19,6 +19,11 @@ impl Build {
         Build(text)
     }
 
+    /// Whether this release is older than 0.3.0, the oldest one from which a node can be upgraded.
+    pub fn is_unsupported(&self) -> bool {
+        self.0.starts_with(b"0.1.") || self.0.starts_with(b"0.2.")
+    }
+
     pub fn bytes(&self) -> &[u8; Build::LENGTH] {
         &self.0
     }

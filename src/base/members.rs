@@ -173,7 +173,7 @@ impl Membership {
         config
     }
 
-    /// Returns a copy without the members' keys. Release 0.2.0 ignores keys, so this is the configuration that it reads.
+    /// Returns a copy without the members' keys.
     pub fn without_keys(&self) -> Membership {
         let mut config = self.clone();
         config.members.iter_mut().for_each(|member| member.key = None);
@@ -192,8 +192,7 @@ impl Membership {
     }
 
     /// Appends `count u8`, then `id u8, role u8, incarnation u64, length u8, address` for each member, then the plan. If any
-    /// member has a key, `count u8` follows, then `id u8, key [u8; 16]` for each key. Release 0.2.0 ignores the bytes after the
-    /// plan.
+    /// member has a key, `count u8` follows, then `id u8, key [u8; 16]` for each key.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.members.len() as u8);
         for member in &self.members {
@@ -435,7 +434,7 @@ mod tests {
         }
     }
 
-    /// Release 0.2.0 reads the same members, and a configuration without keys is encoded as before.
+    /// The keys follow the rest of the encoding, which is the same with and without them.
     #[test]
     fn keys_are_encoded_after_all_fields_that_earlier_releases_read() {
         let (config, mut keyless_bytes) = (Membership::with_voters(3), Vec::new());

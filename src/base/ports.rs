@@ -5,7 +5,6 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Range;
 use std::sync::Arc;
 
 use crate::{Block, ConnId, Identity, Index, Nanos};
@@ -261,9 +260,6 @@ pub trait Disk {
     fn create(&mut self, token: u64, file: File, len: u64);
     /// Truncates a snapshot file to `len`. Completes with `Written`.
     fn truncate(&mut self, token: u64, file: File, len: u64);
-    /// Deallocates these ranges of a page file. Their contents are lost, and the file keeps its length. No write to the ranges
-    /// may be in flight. Completes with `Written`.
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>);
     /// Removes a file. No write to it may be in flight.
     fn remove(&mut self, token: u64, file: File);
 }

@@ -55,6 +55,12 @@ pub enum OpenError {
     )]
     UnsupportedFormat { file: File, offset: u64, found: u16, supported: u16, written_by: Build, current_build: Build },
 
+    #[error(
+        "this directory was last used by {written_by}, and this build opens only directories of 0.3.0 and later. Nothing was \
+         changed: upgrade all members to 0.3.1 first, or restore a backup"
+    )]
+    OldRelease { written_by: Build },
+
     #[error("{file} is missing, and it held a part of the log; restore it, or replace this member by a new one")]
     Missing { file: File },
 

@@ -2,12 +2,11 @@
 //! not count as a data directory.
 
 use quorate_base::ports::{BlockingDisk, File};
-use quorate_base::{Block, BootCount, Build, Chain, ClusterId, Epoch, Index, MemberId, Membership, Nanos};
+use quorate_base::{BootCount, Build, ClusterId, MemberId, Membership};
 
 use crate::OpenError;
 use crate::layout::Params;
 use crate::message::{Base, HardState};
-use crate::snapshot;
 use crate::superblock::{FILE_BYTES, Superblock};
 
 /// Creates an empty log. `config` is the founding configuration, or empty for a joining node. A joining node does not vote until
@@ -25,29 +24,8 @@ pub fn format(
     create_files(disk, cluster, member_id, config, boot, params, None)
 }
 
-/// Like `format`, but the log starts from a snapshot, whose data are `chunks`, in order. All founding members must
-/// get the same chunks, or they belong to different clusters.
-pub fn format_from_snapshot(
-    disk: &mut impl BlockingDisk,
-    cluster: ClusterId,
-    member_id: MemberId,
-    config: Membership,
-    boot: BootCount,
-    params: &Params,
-    chunks: impl Iterator<Item = Block>,
-) -> Result<(), OpenError> {
-    const FIRST_INDEX: Index = Index(1);
-    let file = File::Snapshot(FIRST_INDEX);
-    if let Some((file, _)) = disk.files()?.first() {
-        return Err(OpenError::Exists { file: *file });
-    }
-    let base = |hash| Base { index: FIRST_INDEX, epoch: Epoch(1), chain: Chain(hash), ticks: Nanos(0) };
-    // Write the snapshot first, because a directory with a superblock must be complete.
-    let base = snapshot::write(disk, cluster, file, chunks, base)?;
-    format_at_base(disk, (cluster, member_id), config, boot, base, params)
-}
-
-/// Like `format_from_snapshot`, but for a snapshot file that already exists and is sealed for this cluster.
+/// Like `format`, but the log starts after the checkpoint at `base`. That checkpoint must already be on the disk, because a
+/// directory with a superblock counts as complete.
 pub fn format_at_base(
     disk: &mut impl BlockingDisk,
     (cluster, member_id): (ClusterId, MemberId),
@@ -70,8 +48,10 @@ fn create_files(
 ) -> Result<(), OpenError> {
     params.validate().map_err(OpenError::InvalidParams)?;
     let base = snapshot_base.unwrap_or_default();
-    let snapshot_file = File::Snapshot(base.index);
-    if let Some((file, _)) = disk.files()?.iter().find(|(file, _)| snapshot_base.is_none() || *file != snapshot_file) {
+    let is_checkpoint_file = |file| matches!(file, File::Pages(_)) || file == File::Snapshot(base.index);
+    if let Some((file, _)) =
+        disk.files()?.iter().find(|(file, _)| snapshot_base.is_none() || !is_checkpoint_file(*file))
+    {
         return Err(OpenError::Exists { file: *file });
     }
     for index in 0..params.segments {

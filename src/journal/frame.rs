@@ -68,8 +68,7 @@ pub struct Frame {
     pub first_index: Index,
     /// The superblock's generation when this was written. If the superblock on disk is older, it was rolled back.
     pub generation: u64,
-    /// All batches up to this index were committed and durable when the frame was written. Release 0.2.0 writes 0 and ignores the
-    /// field.
+    /// All batches up to this index were committed and durable when the frame was written.
     pub commit: Index,
     /// The number of headers in the frame. `encode` ignores this field and counts its argument instead.
     pub count: u32,

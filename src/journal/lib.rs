@@ -22,7 +22,7 @@ pub mod test_disk;
 pub use batch::{BATCH_HEADER_BYTES, BATCH_MAX, Batch, BatchBuilder, BatchError, BatchHeader, flag};
 pub use disk_space::{DiskSpace, LimitTooSmall};
 pub use error::OpenError;
-pub use format::{format, format_at_base, format_from_snapshot};
+pub use format::{format, format_at_base};
 pub use frame::{Entry as HeadCopy, Frame, FrameError, Kind};
 pub use layout::{BatchLocation, Params};
 pub use log::{Log, PlacementError, Slot, SlotState, Write};

@@ -1,8 +1,8 @@
 //! Page files, and the root file that makes a checkpoint valid.
 //!
 //! Page files consist of equally sized *slots*, each of which can hold one extent of the checkpoint stream. A checkpoint's
-//! [`Root`] maps its extents to slots. The root is stored as the snapshot file of its index, so it is sealed, retained and
-//! removed like a snapshot. A slot is free if no root on disk lists it.
+//! [`Root`] maps its extents to slots. The root file is named `snapshot-INDEX`, and has the same footer as a
+//! snapshot. A slot is free if no root on disk lists it.
 //!
 //! ```text
 //! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 extent size u32 | 20 extents u32 | 24 manifest length u32

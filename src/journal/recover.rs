@@ -99,6 +99,9 @@ pub fn open(
 ) -> Result<OpenedJournal, OpenError> {
     let RecoveryPlan { superblock, mut log, snapshots, report, frames_to_repair, stale_bodies, orphan_files, .. } =
         plan_recovery(disk, params, owner, true)?;
+    if superblock.build.is_unsupported() {
+        return Err(OpenError::OldRelease { written_by: superblock.build });
+    }
     for file in orphan_files {
         disk.remove(file)?;
     }

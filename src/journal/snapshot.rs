@@ -151,14 +151,14 @@ pub struct VerifiedSnapshot {
     pub seal: Vec<u8>,
 }
 
-/// Writes and seals a snapshot, then reads it back to verify it. `base` maps the hash of the data to the snapshot's log position.
+/// Writes and seals a snapshot, then reads it back to verify it.
 pub fn write(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     file: File,
     chunks: impl Iterator<Item = Block>,
-    base: impl FnOnce(u128) -> Base,
-) -> Result<Base, SnapshotFileError> {
+    base: Base,
+) -> Result<(), SnapshotFileError> {
     let mut hasher = checksum::Hasher::default();
     let mut length = 0;
     disk.create(file, 0)?;
@@ -168,7 +168,6 @@ pub fn write(
         length += chunk.len() as u64;
     }
     let data_hash = hasher.digest();
-    let base = base(data_hash);
     let seal = self::encode_seal(&base);
     let (seal_length, seal_hash) = (seal.len() as u64, checksum::hash128(&seal));
     let trailer =
@@ -176,7 +175,7 @@ pub fn write(
     disk.write(file, trailer.seal_offset(), &seal)?;
     disk.write(file, trailer.offset(), &trailer.encode())?;
     verify_file(disk, cluster, file, |_| {})?;
-    Ok(base)
+    Ok(())
 }
 
 /// Reads the trailer and the seal, without verifying the data.

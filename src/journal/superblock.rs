@@ -195,7 +195,7 @@ impl Superblock {
     }
 
     /// Returns the hash that the next generation stores as `parent_hash`. It is the same for both copies. It excludes the
-    /// members' keys, because release 0.2.0 ignores them and must compute the same hash.
+    /// members' keys, which were added to the format later.
     pub fn hash(&self) -> u128 {
         let hard_state = HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
         let block = Superblock { hard_state, ..self.clone() }.encode(0);
@@ -425,21 +425,15 @@ mod tests {
         assert_eq!(Superblock::decode(&bytes, 2), Err(CopyError::Damaged));
     }
 
-    /// Regression: after a node with recorded keys had run release 0.2.0, its directory could not be opened.
     #[test]
-    fn a_release_that_ignores_keys_continues_the_generations() {
+    fn a_directory_of_an_unsupported_release_is_left_unchanged() {
         let mut disk = formatted_disk();
-        let mut with_keys = choose_newest(&read(&mut disk)).unwrap().successor();
-        let member = with_keys.hard_state.config.members()[0].clone();
-        with_keys.hard_state.config =
-            with_keys.hard_state.config.with_member(Member { key: Some(Fingerprint([7; 16])), ..member });
-        with_keys.write(&mut disk).unwrap();
-        assert_eq!(choose_newest(&read(&mut disk)), Ok(with_keys.clone()));
-        let mut without_keys = with_keys;
-        without_keys.hard_state.config = without_keys.hard_state.config.without_keys();
-        let next = without_keys.successor();
-        next.write(&mut disk).unwrap();
-        assert_eq!(choose_newest(&read(&mut disk)), Ok(next));
+        let build = Build::from_bytes(&[&b"0.2.1"[..], &[0; Build::LENGTH]].concat());
+        Superblock { build, ..choose_newest(&read(&mut disk)).unwrap().successor() }.write(&mut disk).unwrap();
+        let before = disk.files.clone();
+        let result = crate::open(&mut disk, &crate::Params::tiny(), crate::ExpectedOwner::default(), 0);
+        assert_eq!(result.unwrap_err(), OpenError::OldRelease { written_by: build });
+        assert!(disk.files == before);
     }
 
     #[test]

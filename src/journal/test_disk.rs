@@ -179,10 +179,6 @@ impl Disk for TestDisk {
         self.in_flight.push((token, DiskRequest::Truncate { file, len }));
     }
 
-    fn punch_holes(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
-        unreachable!("the users of this disk write no page files");
-    }
-
     fn remove(&mut self, token: u64, file: File) {
         self.in_flight.push((token, DiskRequest::Remove { file }));
     }

@@ -1,7 +1,7 @@
 //! Executes operator commands one at a time. The module `switch` implements the two commands that change the primary.
 
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::{MOVE_LEVEL, MoveOp, Phase};
+use quorate_realms::kv::move_state::{MoveOp, Phase};
 use quorate_realms::kv::ops::AuthSnapshot;
 use quorate_wire::etcd::{Member, MemberListRequest, rpc};
 
@@ -112,9 +112,6 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     fence::lift(shared, first_voter, 0).await?;
     problems.extend(report::alarms(shared));
     let (applied, state) = (shared.applied(), shared.move_state());
-    if applied.level < MOVE_LEVEL {
-        problems.push("some members of this cluster run an older release; upgrade them first".into());
-    }
     if state.phase == Phase::None && (applied.revision > 1 || applied.leases > 0 || applied.auth_revision > 1) {
         problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
     }

@@ -1,5 +1,5 @@
-//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the edges, serves reads, and saves
-//! and loads snapshots and checkpoints. Each turn does a bounded amount of each task.
+//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the edges, serves reads, and writes
+//! and loads checkpoints. Each turn does a bounded amount of each task.
 
 mod alarms;
 mod checkpoints;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use paging::Paging;
-use persistence::{Replay, StateLoader};
+use persistence::Replay;
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
 use quorate_journal::message::Base;
@@ -28,15 +28,14 @@ use reads::ReadState;
 use transfers::Transfers;
 
 use crate::channel::{self, Rx, Tx};
-use crate::checkpoints::{CheckpointConfig, Checkpointer, RequestIds, Waiter};
+use crate::checkpoints::{CheckpointConfig, CheckpointLoader, Checkpointer, RequestIds, Waiter};
 use crate::deferred_reads::DeferredReads;
-use crate::message::{ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
-use crate::snapshots::SnapshotWriter;
+use crate::message::{ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
 
 /// The command budget of one turn, about half a millisecond of small writes.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
-/// The cost of one copy-on-write page copy, in commands.
-pub const COMMANDS_PER_COPY: usize = 2;
+/// Channel slots kept free for the messages of one step, so that the step never has to stop halfway.
+const RESERVED_SLOTS: usize = 4;
 /// The size from which a batch counts as large. Such a batch takes about twenty microseconds to apply.
 const LARGE_BATCH_BYTES: usize = 8 << 10;
 /// The bytes of changes that cost as much as one command. This accounts for long commands, such as ending a session with many
@@ -58,8 +57,6 @@ pub struct Apply {
     queue: VecDeque<Batch>,
     /// How far the first batch of the queue is applied.
     cursor: Cursor,
-    /// Copied pages that are already charged to a turn's budget.
-    charged_copies: u64,
     work: usize,
     applied: Index,
     /// The log position of the last applied batch.
@@ -79,9 +76,8 @@ pub struct Apply {
     /// On the leader, a pair of local time and the corresponding cluster time. `ticks` is next updated from it at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
     tick_at: Nanos,
-    snapshot_writer: Option<SnapshotWriter>,
     replay: Replay,
-    loader: Option<StateLoader>,
+    loader: Option<Box<CheckpointLoader>>,
     checkpoint_config: CheckpointConfig,
     checkpointer: Checkpointer,
     paging: Paging,
@@ -95,7 +91,7 @@ pub struct Apply {
     changes: Changes,
     /// For each edge, the last sequence number applied since the previous report to the order stage.
     applied_sequences: Vec<(u8, u64)>,
-    /// The edges to notify that a snapshot replaced the state, each with the first sequence number that may still get an outcome.
+    /// The edges to notify that a checkpoint replaced the state, each with the first sequence number that may still get an outcome.
     pending_resets: Vec<(u8, u64)>,
     /// Keep-alives for unknown sessions and leases. They are retried once all queued batches are applied.
     unknown_keep_alives: Vec<(NodeId, Vec<(u8, u64)>)>,
@@ -132,7 +128,7 @@ struct Cursor {
 }
 
 impl Apply {
-    /// Creates the stage. If `base` is above index 0, a snapshot must be loaded before anything is applied. The replicas compare
+    /// Creates the stage. If `base` is above index 0, a checkpoint must be loaded before anything is applied. The replicas compare
     /// digests every `digest_interval` batches, and after the first command of a newly started node.
     pub fn new(
         machine: Machine,
@@ -151,7 +147,6 @@ impl Apply {
             channels,
             queue: VecDeque::new(),
             cursor: Cursor::default(),
-            charged_copies: 0,
             work: 0,
             applied: base.index,
             last_applied: base,
@@ -164,7 +159,6 @@ impl Apply {
             ticks: base.ticks,
             clock: None,
             tick_at: Nanos(0),
-            snapshot_writer: None,
             replay: Replay::default(),
             loader: None,
             checkpoint_config: CheckpointConfig::default(),
@@ -206,7 +200,7 @@ impl Apply {
         self.applied
     }
 
-    /// The digest of the state at `applied`; `None` while a batch is only partly applied, or a snapshot is missing.
+    /// The digest of the state at `applied`; `None` while a batch is only partly applied, or the state is missing.
     pub fn digest(&mut self) -> Option<u128> {
         (self.is_between_batches() && self.loader.is_none() && !self.stateless).then(|| self.machine.digest())
     }
@@ -272,7 +266,9 @@ impl Apply {
                 self.apply_batches();
                 self.end_reads();
             }
-            if self.queue.is_empty() && self.channels.order.0.free_slots() > 4 + self.unknown_keep_alives.len() {
+            if self.queue.is_empty()
+                && self.channels.order.0.free_slots() > RESERVED_SLOTS + self.unknown_keep_alives.len()
+            {
                 let keep_alives = std::mem::take(&mut self.unknown_keep_alives);
                 keep_alives.into_iter().for_each(|(from, ids)| self.keep_alive(from, ids));
                 self.log_alarms();
@@ -284,12 +280,11 @@ impl Apply {
             self.publish_auth_state();
             timer_at = self.propose_timer_commands();
         }
-        self.step_save(now);
         self.freeze_for_backups();
         // Queued commands count as a backlog only if they made progress. Otherwise they are blocked on something outside this
         // stage.
         let has_backlog = !self.queue.is_empty() && position_before != (self.applied, self.cursor.offset);
-        let checkpoint_at = if self.channels.order.0.free_slots() > 4 {
+        let checkpoint_at = if self.channels.order.0.free_slots() > RESERVED_SLOTS {
             self.poll_checkpoints(has_backlog)
         } else {
             now.plus(channel::RETRY_INTERVAL)
@@ -300,17 +295,12 @@ impl Apply {
         let can_progress = can_progress && (self.machine.is_partially_applied() || !self.awaits_leaves(Waiter::Query));
         let can_progress =
             can_progress || !self.pending_resets.is_empty() || !could_serve_reads && self.can_serve_local_reads();
-        let save_at = if self.channels.order.0.free_slots() > 4 {
-            self.next_save_time()
-        } else {
-            now.plus(channel::RETRY_INTERVAL)
-        };
-        let save_at = save_at.min(checkpoint_at);
-        let has_more_work = std::mem::take(&mut self.notified_order) || can_progress && !self.halted || save_at <= now;
+        let has_more_work =
+            std::mem::take(&mut self.notified_order) || can_progress && !self.halted || checkpoint_at <= now;
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
         let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        Turn { has_more_work, deadline: deadline.min(save_at).min(timer_at) }
+        Turn { has_more_work, deadline: deadline.min(checkpoint_at).min(timer_at) }
     }
 
     /// Notifies the edges of a replaced state, before any new outcomes are sent. Retries later if an edge's channel is full.
@@ -364,7 +354,8 @@ impl Apply {
 
     /// Whether the channels to the edges and to the order stage have capacity for a batch's output.
     fn has_output_capacity(&self) -> bool {
-        self.channels.order.0.free_slots() > 4 && self.channels.edges.iter().all(|(tx, _)| tx.free_slots() > 4)
+        self.channels.order.0.free_slots() > RESERVED_SLOTS
+            && self.channels.edges.iter().all(|(tx, _)| tx.free_slots() > RESERVED_SLOTS)
     }
 
     fn apply_batches(&mut self) {
@@ -400,7 +391,7 @@ impl Apply {
 
     /// Applies the commands of `batch` from the cursor on, as far as `budget` allows. Returns true when the whole batch is
     /// applied.
-    fn apply_batch(&mut self, batch: &Batch, budget: &mut usize) -> Result<bool, String> {
+    fn apply_batch(&mut self, batch: &Batch, budget: &mut usize) -> Result<bool, ApplyError> {
         let header = batch.header();
         let ctx = ApplyContext {
             index: header.index,
@@ -424,9 +415,9 @@ impl Apply {
             let mut rest = &body[self.cursor.offset..];
             if self.cursor.offset >= self.cursor.prefetch_offset {
                 self.cursor.prefetch_offset = self.cursor.offset + self.machine.prefetch(rest).max(1);
-                *budget = budget.saturating_sub(self.take_copied_page_count() * COMMANDS_PER_COPY);
             }
-            let command = Command::decode(&mut rest).ok_or_else(|| invalid_command_error(batch))?;
+            let command = Command::decode(&mut rest)
+                .ok_or(ApplyError::InvalidCommand { index: header.index, epoch: header.epoch })?;
             let applied = self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
             if applied != Some(true) {
                 self.cursor.in_progress |= applied.is_some();
@@ -448,7 +439,7 @@ impl Apply {
     }
 
     /// Applies one command and collects its changes and its outcome. Returns false if the command needs another turn.
-    fn apply_command(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<bool, String> {
+    fn apply_command(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<bool, ApplyError> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
         let is_local = origin.node() == self.node_id && origin.boot() == self.boot;
         let edge_index = usize::from(origin.edge_id());
@@ -457,7 +448,7 @@ impl Apply {
             Ok(ApplyResult::Pending) => return Ok(false),
             Ok(ApplyResult::Done) => true,
             Ok(ApplyResult::Dropped(_)) => false, // A duplicate, whose first copy produced the outcome.
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         self.has_first_command |= is_new && sequence == 1;
         let bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
@@ -524,7 +515,7 @@ impl Apply {
             self.channels.order.0.send_or_queue(ApplyOut::Digest { index, digest: self.machine.digest() });
         }
         self.last_applied = Base::from_header(batch.header());
-        self.save_after(batch);
+        self.checkpoint_after(batch);
         self.freeze_for_backups();
     }
 
@@ -535,18 +526,10 @@ impl Apply {
         self.channels.order.0.send_or_queue(event);
     }
 
-    fn halt(&mut self, reason: String) {
+    fn halt(&mut self, error: ApplyError) {
         self.halted = true;
-        self.notify_order(ApplyOut::Halt(reason));
+        self.notify_order(ApplyOut::Halt(error));
     }
-}
-
-fn invalid_command_error(batch: &Batch) -> String {
-    format!(
-        "batch {} of epoch {} contains an invalid command; its leader runs another release",
-        batch.index(),
-        batch.epoch()
-    )
 }
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
-//! Checkpoint handling in the apply stage, used from feature level 3. `quorate_state::checkpoint` defines the format.
+//! Checkpoint handling in the apply stage. `quorate_state::checkpoint` defines the format.
 //!
 //! [`Checkpointer`] decides when to write a checkpoint, and passes its extents to the store stage. [`CheckpointLoader`] opens a
 //! checkpoint, and [`load`] is the blocking equivalent for tools. [`Pager`] reads evicted leaves, and [`LeafRepairer`] repairs
-//! damaged leaves. [`CheckpointSender`] and [`CheckpointReceiver`] transfer a checkpoint to a peer.
+//! damaged leaves. [`CheckpointSender`] and [`CheckpointReceiver`] transfer a checkpoint to a peer. [`Conversion`] writes
+//! a checkpoint from a snapshot.
 //!
 //! To the replica, a checkpoint is a snapshot at some index. Each node chooses these indexes itself.
 
 mod checkpointer;
+mod convert;
 mod loader;
 mod pager;
 mod reads;
@@ -16,7 +18,8 @@ mod transfers;
 use std::sync::Arc;
 
 pub use checkpointer::Checkpointer;
-pub use loader::{CheckpointLoader, LoadedCheckpoint, load};
+pub use convert::{Conversion, ConvertError, replace_snapshot_file};
+pub use loader::{CheckpointLoader, LoadError, LoadedCheckpoint, load};
 pub use pager::{Pager, Waiter};
 use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
@@ -27,7 +30,7 @@ pub use transfers::{CheckpointReceiver, CheckpointSender};
 use crate::volume::VolumeStats;
 
 /// The memory budget of the state, and the thresholds that trigger frequent checkpoints. Below these thresholds, checkpoints
-/// follow the snapshot interval (`OrderLimits::snapshot_bytes`).
+/// follow the growth of the log (`OrderLimits::snapshot_bytes`).
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointLimits {
     /// A state below this size is loaded in full at startup, so frequent checkpoints would gain little.

@@ -136,7 +136,8 @@ impl Edge {
 
     /// Charges this edge's clients to the node-wide account. Until this call, the edge uses a private account.
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
-        (self.connections.memory.account, self.connections.memory.edge_id) = (account, edge_id);
+        self.connections.memory.account = account;
+        self.connections.memory.edge_id = edge_id;
     }
 
     /// The set in which this edge marks the reads of closed connections. Pass it to `Apply::set_abandoned_reads`.

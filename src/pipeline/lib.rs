@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`edge`] | serves client connections through the doors |
 //! | [`order`] | gathers commands into batches and drives the consensus algorithm |
-//! | [`store`] | writes the log, the snapshots and the checkpoints |
+//! | [`store`] | writes the log and the checkpoints |
 //! | [`peer`] | exchanges messages with other nodes |
 //! | [`apply`] | applies committed batches to the state and serves reads |
 //!
@@ -29,7 +29,6 @@ pub mod node;
 pub mod order;
 pub mod peer;
 pub mod snapshot_files;
-pub mod snapshots;
 pub mod stage_group;
 pub mod stages;
 pub mod store;

@@ -3,18 +3,21 @@
 use std::sync::Arc;
 
 use quorate_base::{
-    Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin, Verdict,
+    BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin, Verdict,
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_journal::Batch;
-use quorate_journal::message::{Base, Slack, StoreIn};
+use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::{Extent, Root};
 use quorate_observe::{Trace, TraceQuery};
 pub use quorate_realms::Member;
 use quorate_realms::catalog;
 use quorate_realms::kv::ReadView;
+use quorate_realms::machine::HaltError;
 use quorate_realms::tree;
 use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
+
+use crate::checkpoints::LoadError;
 
 /// Commands from one edge to order, with their envelopes filled in and ready for the log.
 #[derive(Debug, Default)]
@@ -158,35 +161,20 @@ pub enum ApplyIn {
         time: Nanos,
         ids: Vec<(u8, u64)>,
     },
-    /// Replace the state with the snapshot at `base`. `root` is set if it is a checkpoint. `is_local` means that the snapshot was
-    /// on this disk at startup.
+    /// Replace the state with the checkpoint at `base`. `is_local` means that the checkpoint was on this disk at startup.
     Load {
         base: Base,
-        length: u64,
-        root: Option<Arc<Root>>,
+        root: Arc<Root>,
         is_local: bool,
-    },
-    /// The result of a snapshot file read requested through `ApplyOut::Store`.
-    SnapshotBytes {
-        index: Index,
-        offset: u64,
-        block: Block,
     },
     /// The result of a page file read requested through `ApplyOut::Store`.
     PagesBytes {
         request_id: u64,
         bytes: Vec<u8>,
     },
-    /// A chunk of the snapshot that apply writes is on the disk.
-    SnapshotWritten {
-        index: Index,
-        slack: Slack,
-    },
-    /// A snapshot that apply wrote has been read back. `verified` tells whether it was intact. `root` is set for a verified
-    /// checkpoint.
+    /// The store stage has finished a checkpoint that apply wrote. `root` is `None` if the checkpoint failed.
     SnapshotSealed {
         index: Index,
-        verified: bool,
         root: Option<Arc<Root>>,
     },
     /// A checkpoint is due, unless one above this index has begun.
@@ -252,21 +240,18 @@ pub enum ApplyOut {
         count: u32,
         commands: Vec<u8>,
     },
-    /// A request to forward to the store stage, such as a snapshot write or read.
+    /// A request to forward to the store stage, such as the write of an extent.
     Store(StoreIn),
     /// A checkpoint has begun. It ends with either `Snapshot` or `SnapshotFailed`.
     CheckpointStarted {
         index: Index,
     },
-    /// The snapshot at `base` is durable and verified. `root` is set if it is a checkpoint.
+    /// The checkpoint at `base` is durable and verified.
     Snapshot {
         base: Base,
-        length: u64,
-        root: Option<Arc<Root>>,
+        root: Arc<Root>,
     },
     ReceiveProgress(u32, ReceiveEvent),
-    /// This checkpoint replaces the snapshot file with the same index, which was too large to load into memory.
-    Converted(Arc<Root>),
     /// One part of a delta, to send to a peer.
     DeltaPart {
         to: NodeId,
@@ -290,23 +275,21 @@ pub enum ApplyOut {
     },
     /// The local state was dropped to free memory for a peer's state, which then failed to load.
     StateDropped,
-    /// A snapshot was abandoned or failed verification, so its file must be discarded.
+    /// A checkpoint was abandoned or failed verification, so its root file must be discarded.
     SnapshotFailed {
         index: Index,
     },
-    /// The requested snapshot is loaded and verified, or the current state was newer and was kept.
+    /// The requested checkpoint is loaded and verified, or the current state was newer and was kept.
     Loaded {
         base: Base,
         applied: Index,
         /// Apply has replaced its state, and dropped the batches in its queue.
         is_replaced: bool,
     },
-    /// Both attempts to read the snapshot found damage, or, if `is_unsupported` is set, this build does not know its format. The
-    /// state is unchanged.
+    /// The requested checkpoint cannot be loaded. The state is unchanged, unless `StateDropped` came before.
     LoadFailed {
         base: Base,
-        error: String,
-        is_unsupported: bool,
+        error: LoadError,
     },
     /// Sessions or leases for which node `to` sent keep-alives, but which no longer exist.
     Expired {
@@ -320,8 +303,18 @@ pub enum ApplyOut {
     },
     /// The feature level that is in force from here on.
     FeatureLevel(u16),
-    /// This node must stop, because the log contains a malformed command or a command of a newer release.
-    Halt(String),
+    Halt(ApplyError),
+}
+
+/// Why the apply stage cannot continue. The node must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    #[error("batch {index} of epoch {epoch} contains an invalid command; its leader runs another release")]
+    InvalidCommand { index: Index, epoch: Epoch },
+    #[error(transparent)]
+    Unsupported(#[from] HaltError),
+    #[error("a page that a client needs is damaged, and no peer has supplied it")]
+    DamagedLeaf,
 }
 
 /// An operator's request to the order stage.

@@ -135,7 +135,7 @@ impl CoreStages {
                 configs.extend(log.read(disk, slot.index, 1)?);
             }
         }
-        let SnapshotFiles { usable, unusable, files, pages } = snapshot_files::scan(disk, cluster, &log)?;
+        let SnapshotFiles { usable, unusable, files, pages, .. } = snapshot_files::scan(disk, cluster, &log)?;
         let stateless = base.index.0 > 0 && usable.is_empty();
         let snapshot_indexes = usable.iter().map(|(base, ..)| base.index).chain(unusable);
         let stale_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();

@@ -26,7 +26,8 @@ use std::sync::Arc;
 use quorate_base::ports::Turn;
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Params;
-use quorate_journal::message::{StoreIn, StoreOut};
+use quorate_journal::message::{Base, StoreIn, StoreOut};
+use quorate_journal::pages::Root;
 use quorate_observe::Throttle;
 use quorate_replica::{Effect, Msg, PART_BYTES, Replica};
 
@@ -43,9 +44,8 @@ use self::snapshots::SnapshotTracker;
 use self::timings::BatchTimings;
 use self::transfers::Transfers;
 use crate::channel::{self, Rx, Tx};
-use crate::message::{AdminRequest, AdminResponse, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut};
+use crate::message::{AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut};
 use crate::peer::{PeerIn, PeerOut};
-use crate::snapshot_files::SnapshotInfo;
 use crate::volume::VolumeStats;
 
 /// Limits of the order stage. Some depend on the size of the log.
@@ -172,15 +172,15 @@ pub struct Order {
 }
 
 impl Order {
-    /// `snapshot_files` lists the snapshots that the state can be loaded from, oldest first.
+    /// `checkpoints` lists the checkpoints that the state can be loaded from, oldest first.
     pub fn new(
         replica: Replica,
         limits: OrderLimits,
         channels: OrderChannels,
-        snapshot_files: Vec<SnapshotInfo>,
+        checkpoints: Vec<(Base, Arc<Root>)>,
     ) -> Order {
         let base = replica.log().base();
-        let newest_snapshot = snapshot_files.last().map(|(base, ..)| base.index);
+        let newest_snapshot = checkpoints.last().map(|(base, ..)| base.index);
         let mut order = Order {
             limits,
             channels,
@@ -192,7 +192,7 @@ impl Order {
             apply_feed: ApplyFeed::new(base.index),
             level: FeatureLevel::INITIAL,
             digests: Digests::default(),
-            snapshots: SnapshotTracker::new(snapshot_files, replica.log().bytes_above(base.index)),
+            snapshots: SnapshotTracker::new(checkpoints, replica.log().bytes_above(base.index)),
             transfers: Transfers::default(),
             disk_space: SpaceMonitor::new(),
             effects: Vec::new(),
@@ -367,7 +367,7 @@ impl Order {
             Msg::MemberChangeResult { id, verdict } => self.on_change_response(id, verdict),
             Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
-            Msg::FetchSnapshot { index, offset, .. } => self.on_snapshot_request(now, from, index, offset),
+            Msg::FetchSnapshot { index, .. } => self.replica.on_fetch_progress(now, from, index),
             Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, (index, since), offset),
             Msg::LeafRequest { offset, request } => {
                 self.channels.apply.0.send_or_queue(ApplyIn::LeafRequest { from, offset, request })
@@ -406,28 +406,12 @@ impl Order {
                 StoreOut::LogReset { .. } => self.replica.on_log_reset(now),
                 StoreOut::RootWritten(root) => self.on_root_written(root),
                 StoreOut::SnapshotSealed { index, verified } => self.on_sealed(now, index, verified),
-                StoreOut::SnapshotWritten { index, slack } => {
-                    self.replica.on_part_written(index);
-                    self.channels.apply.0.send_or_queue(ApplyIn::SnapshotWritten { index, slack });
-                }
                 StoreOut::ExtentWritten { index } => {
                     self.channels.apply.0.send_or_queue(ApplyIn::ExtentWritten { index })
                 }
                 StoreOut::ExtentDamaged(extent) => self.channels.apply.0.send_or_queue(ApplyIn::ExtentDamaged(extent)),
                 StoreOut::PagesBytes { request_id, bytes } => {
                     self.channels.apply.0.send_or_queue(ApplyIn::PagesBytes { request_id, bytes })
-                }
-                StoreOut::SnapshotBytes { request_id: APPLY_REQUEST_ID, index, offset, block } => {
-                    self.channels.apply.0.send_or_queue(ApplyIn::SnapshotBytes { index, offset, block });
-                }
-                StoreOut::SnapshotBytes { request_id, index, offset, block } if block.is_empty() => {
-                    tracing::error!(%index, offset, peer = request_id, "this checkpoint cannot be read for a peer");
-                    self.replica.on_unreadable_snapshot(now, index);
-                }
-                StoreOut::SnapshotBytes { request_id, index, offset, block } => {
-                    let epoch = self.replica.promised();
-                    let part = Msg::SnapshotPart { epoch, index, offset, bytes: block.to_vec() };
-                    self.outbox.push((NodeId(request_id as u8), part));
                 }
                 StoreOut::LogFull(full) => {
                     self.disk_space.set_log_full(now, full);
@@ -459,13 +443,7 @@ impl Order {
                         self.queue.push_internal(now, count, commands);
                     }
                 }
-                ApplyOut::Store(request) => {
-                    if let StoreIn::SnapshotChunk { index, offset: 0, .. } = request {
-                        self.replica.on_snapshot_started(index);
-                        self.execute_effects(now);
-                    }
-                    self.channels.store.0.send_or_queue(request);
-                }
+                ApplyOut::Store(request) => self.channels.store.0.send_or_queue(request),
                 ApplyOut::CheckpointStarted { index } => {
                     self.snapshots.on_started(index, self.replica.log().bytes_above(index));
                     self.replica.on_snapshot_started(index);
@@ -476,15 +454,14 @@ impl Order {
                     let (epoch, offset) = (self.replica.promised(), part * PART_BYTES as u64);
                     self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
                 }
-                ApplyOut::Converted(root) => self.snapshots.add(root.index, root.total_bytes(), Some(root)),
                 ApplyOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
                 ApplyOut::LeafRequest { offset, request } => self.broadcast(&Msg::LeafRequest { offset, request }),
                 ApplyOut::LeafResponse { to, offset, bytes } => {
                     self.outbox.push((to, Msg::LeafResponse { offset, bytes }))
                 }
                 ApplyOut::StateDropped => self.replica.on_state_dropped(now),
-                ApplyOut::Snapshot { base, length, root } => {
-                    self.snapshots.add(base.index, length, root);
+                ApplyOut::Snapshot { base, root } => {
+                    self.snapshots.add(root);
                     self.snapshots.end_request();
                     self.disk_space.postpone_transfer(now);
                     self.channels.store.0.send_or_queue(StoreIn::SnapshotKeep { index: base.index });
@@ -501,14 +478,11 @@ impl Order {
                     self.apply_feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
                     self.snapshots.end_loading();
-                    if self.uses_checkpoints() {
-                        self.snapshots.on_started(base.index, self.replica.log().bytes_above(base.index));
-                    }
+                    self.snapshots.on_started(base.index, self.replica.log().bytes_above(base.index));
                     self.channels.store.0.send_or_queue(StoreIn::SnapshotKeep { index: base.index });
                     self.replica.on_snapshot_loaded(now, base);
                 }
-                ApplyOut::LoadFailed { error, is_unsupported: true, .. } => self.halt(error),
-                ApplyOut::LoadFailed { base, error, .. } => self.on_load_failed(now, base, &error),
+                ApplyOut::LoadFailed { base, error } => self.on_load_failed(now, base, &error),
                 ApplyOut::Expired { to, ids } if to == self.replica.node_id() => {
                     self.notify_edges(|| EdgeOut::Expired(ids.clone()));
                 }
@@ -521,7 +495,10 @@ impl Order {
                     tracing::info!(node = %self.replica.node_id(), "the cluster is at feature level {level}");
                     self.level.on_applied(level);
                 }
-                ApplyOut::Halt(error) => self.halt(error),
+                ApplyOut::Halt(error @ ApplyError::DamagedLeaf) => {
+                    self.halt_on_damage(format!("{error}; start the node again"))
+                }
+                ApplyOut::Halt(error) => self.halt(error.to_string()),
             }
         }
     }

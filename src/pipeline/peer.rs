@@ -35,7 +35,7 @@ use quorate_base::ports::{CloseReason, NameResolver, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
 use quorate_observe::{Audit, Throttle};
 use quorate_replica::{KeyReport, Msg, PeerState};
-pub use secrets::Secrets;
+pub use secrets::{Secrets, SecretsError};
 
 use crate::channel::{self, Rx, Tx};
 use crate::peer::inbound::{Inbound, has_inbound_from};
@@ -205,7 +205,8 @@ impl Peers {
     }
 
     pub fn set_members(&mut self, member_list: MemberList, keys: Vec<(MemberId, Fingerprint)>) {
-        (self.member_list, self.keys) = (member_list, keys);
+        self.member_list = member_list;
+        self.keys = keys;
     }
 
     /// Requires peers to prove that they have one of these secrets, unless the secrets are optional.
@@ -365,8 +366,10 @@ impl Peers {
     fn activate_link(&mut self, id: NodeId, conn: ConnId, initial_bytes: Vec<u8>) {
         self.stats.reset(id);
         let link = self.links.get_mut(&id).expect("a dialled link exists");
-        (link.state, link.handshake, link.outbox, link.backoff) =
-            (LinkState::Up(conn), None, initial_bytes, REDIAL_DELAY);
+        link.state = LinkState::Up(conn);
+        link.handshake = None;
+        link.outbox = initial_bytes;
+        link.backoff = REDIAL_DELAY;
         self.links_opened += 1;
         link.number = self.links_opened;
         self.notify_order(PeerOut::Up(id));

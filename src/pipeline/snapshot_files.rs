@@ -1,7 +1,7 @@
-//! Scans the snapshot files of a data directory at startup, and finds those that the state can be loaded from.
+//! Scans the root files of a data directory at startup, and finds the checkpoints that the state can be loaded from.
 //!
-//! The scan reads only the beginning and the end of each file. Loading verifies the rest, and falls back to the next file on
-//! failure. Each file is therefore read in full only once. No file is removed before a state is loaded.
+//! The scan reads only the roots. Loading verifies the rest of a checkpoint, and falls back to the next one on failure. No root is
+//! removed before a state is loaded.
 
 use std::sync::Arc;
 
@@ -13,16 +13,20 @@ use quorate_journal::snapshot::{self, SealedSnapshot, SnapshotFileError};
 use quorate_journal::{Log, OpenError};
 use quorate_state::snapshot as state;
 
-/// The snapshots to load from, and the files to keep until a state is loaded.
+use crate::checkpoints::{self, ConvertError};
+
+/// The checkpoints to load from, and the files to keep until a state is loaded.
 #[derive(Debug, Default)]
 pub struct SnapshotFiles {
-    /// Sealed snapshots from which the log continues, the oldest first.
-    pub usable: Vec<SnapshotInfo>,
-    /// The indexes of all other snapshots.
+    /// Sealed checkpoints from which the log continues, the oldest first.
+    pub usable: Vec<(Base, Arc<Root>)>,
+    /// The indexes of all other files.
     pub unusable: Vec<Index>,
     /// All files. If there are two for one index, the better one comes last.
     pub files: Vec<File>,
     pub pages: PageFiles,
+    /// Files that hold a snapshot instead of a root, and from which the log continues. The oldest comes first.
+    snapshots: Vec<(File, Base)>,
 }
 
 /// The files that checkpoints consist of.
@@ -36,12 +40,27 @@ pub struct PageFiles {
     pub unread: Vec<File>,
 }
 
-/// Describes a sealed snapshot file as (base, length of the file or size of the checkpoint, root if it is a checkpoint).
-pub type SnapshotInfo = (Base, u64, Option<Arc<Root>>);
-
-/// Inspects every snapshot file. If the only candidates have a format that this build does not support, returns a version error
-/// that identifies the build that wrote them.
+/// Inspects every root file. If the only candidates have a format that this build does not support, returns a version error that
+/// identifies the build that wrote them. If the directory has a snapshot but no checkpoint, converts that snapshot.
 pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
+    let found = list(disk, cluster, log)?;
+    if !found.usable.is_empty() || found.snapshots.is_empty() {
+        return Ok(found);
+    }
+    for &(file, base) in found.snapshots.iter().rev() {
+        tracing::info!("converting {file} into a checkpoint");
+        match checkpoints::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes()) {
+            Ok(()) => break,
+            // An unreadable or damaged snapshot does not prevent the start, because a peer can supply the state.
+            Err(ConvertError::Disk(fault)) if fault.file != file => return Err(fault.into()),
+            Err(ConvertError::RootFile(error)) => return Err(error.into()),
+            Err(error) => tracing::error!("{file}: {error}"),
+        }
+    }
+    list(disk, cluster, log)
+}
+
+fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
     let all_files = disk.files()?;
     let mut files: Vec<File> = all_files.iter().map(|(file, _)| *file).collect();
     files.retain(|file| file.snapshot_index().is_some());
@@ -53,7 +72,7 @@ pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Resu
     snapshot_files.pages.files = all_files.iter().filter_map(page_file).collect();
     let mut version_error = None;
     while let Some(file) = files.first().copied() {
-        let index = file.snapshot_index().expect("all others were left out");
+        let index = file.snapshot_index().expect("only files with an index remain");
         let same_index_count = files.iter().take_while(|file| file.snapshot_index() == Some(index)).count();
         let mut candidates: Vec<File> = files.drain(..same_index_count).collect();
         if let [first, second] = candidates[..]
@@ -65,12 +84,16 @@ pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Resu
         snapshot_files.pages.unread.extend(candidates.iter().filter(|file| **file != best));
         snapshot_files.files.extend(candidates);
         match read_info(disk, cluster, best) {
-            Ok((base, length, root)) => {
-                snapshot_files.pages.roots.extend(root.clone().map(|root| (best, root)));
+            Ok((base, Some(root))) => {
+                snapshot_files.pages.roots.push((best, root.clone()));
                 match log_continues_from(log, &base) {
-                    true => snapshot_files.usable.push((base, length, root)),
+                    true => snapshot_files.usable.push((base, root)),
                     false => snapshot_files.unusable.push(index),
                 }
+            }
+            Ok((base, None)) => {
+                snapshot_files.snapshots.extend(log_continues_from(log, &base).then_some((best, base)));
+                snapshot_files.unusable.push(index);
             }
             Err(error) => {
                 tracing::warn!("{error}");
@@ -99,12 +122,13 @@ fn is_better(disk: &mut impl BlockingDisk, cluster: ClusterId, first: File, seco
         || (0..2).all(|_| snapshot::inspect(disk, cluster, second).is_err())
 }
 
-/// Reads the beginning and the end of a snapshot file, or all of a root. Retries once, because a read error may be transient.
+/// Returns the log position of a sealed file and its root, or no root if the file holds a snapshot. Retries once, because a read
+/// error may be transient.
 pub fn read_info(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     file: File,
-) -> Result<SnapshotInfo, SnapshotFileError> {
+) -> Result<(Base, Option<Arc<Root>>), SnapshotFileError> {
     read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file))
 }
 
@@ -112,15 +136,10 @@ fn read_info_once(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     file: File,
-) -> Result<SnapshotInfo, SnapshotFileError> {
+) -> Result<(Base, Option<Arc<Root>>), SnapshotFileError> {
     let SealedSnapshot { trailer, base } = snapshot::inspect(disk, cluster, file)?;
     let mut first_page = BlockMut::zeroed(PAGE);
     disk.read(file, 0, first_page.bytes_mut())?;
-    // If the format is not recognized, read the page again. A transient error must not make a checkpoint root look like a
-    // snapshot.
-    if state::format_version(first_page.bytes()).is_none() {
-        disk.read(file, 0, first_page.bytes_mut())?;
-    }
     let (supported, writer_build, this_build) = (pages::VERSION, trailer.build, Build::current());
     if let Some(found) =
         state::format_version(first_page.bytes()).filter(|found| ![state::VERSION, supported].contains(found))
@@ -135,14 +154,15 @@ fn read_info_once(
     }
     let damaged = |reason| SnapshotFileError::Damaged { file, reason };
     let base = base.ok_or(damaged("its trailer does not record where the log continues"))?;
-    if Root::peek_len(first_page.bytes()).is_none() {
-        return Ok((base, trailer.length, None));
+    if state::format_version(first_page.bytes()) == Some(state::VERSION) {
+        return Ok((base, None));
     }
-    let mut bytes = BlockMut::zeroed(trailer.length as usize);
+    let length = Root::peek_len(first_page.bytes()).ok_or(damaged("its header is invalid"))?;
+    let mut bytes = BlockMut::zeroed(length.next_multiple_of(PAGE));
     disk.read(file, 0, bytes.bytes_mut())?;
     let root = Root::decode(bytes.bytes()).filter(|root| root.index == base.index);
     let root = root.ok_or(damaged("it is the root of a checkpoint, and fails its checksum"))?;
-    Ok((base, root.total_bytes(), Some(Arc::new(root))))
+    Ok((base, Some(Arc::new(root))))
 }
 
 /// Whether the log continues from the snapshot at `base`, which requires the log to have the same chain at that index.

@@ -1,22 +1,26 @@
 //! The store stage owns the disk. It appends batches and acknowledges them when they are durable. It also truncates, repairs and
-//! recycles the log, and writes the superblock, the snapshot files and the page files.
+//! recycles the log, and writes the superblock, the root files and the page files.
 //!
 //! Several batches are in flight at a time. A batch is durable when its body and its frame are written, and is acknowledged only
 //! when all earlier batches are durable too. A truncation or log reset waits for all in-flight writes and then for the superblock
 //! write. Until then, the freed space is not reused. A failed log write is fatal, so the stage reports it and stops.
 
 pub mod harness;
+mod in_flight;
 mod ops;
 mod pages;
 mod reads;
-mod snapshots;
+mod repairs;
+mod roots;
 mod space;
 mod superblock;
 #[cfg(test)]
 mod tests;
+mod watermark;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use in_flight::InFlight;
 use ops::{DiskOps, Op};
 use pages::Pages;
 pub use pages::Scrubber;
@@ -24,10 +28,12 @@ use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
 use quorate_base::{Epoch, Index, Nanos};
 use quorate_journal::message::{StoreIn, StoreOut};
 use quorate_journal::{Batch, Log, PlacementError};
-use reads::Fetch;
-use snapshots::Snapshots;
+use reads::Fetches;
+use repairs::Damage;
+use roots::RootFiles;
 use space::SpaceState;
 use superblock::{LogReset, SuperblockWriter};
+use watermark::Watermark;
 
 use crate::channel::{self, Rx, Tx};
 use crate::snapshot_files::PageFiles;
@@ -35,19 +41,12 @@ use crate::snapshot_files::PageFiles;
 /// The stage stops accepting input when this many responses are waiting for a slot in the channel to order.
 const OUTBOX_MAX: usize = 64;
 
-/// The maximum number of fetches in flight. Further fetches wait in the channel. Each may hold a megabyte, and apply issues up to
-/// eight.
-const FETCHES_MAX: usize = 16;
-
 /// The maximum number of repairs at a time.
 const REPAIRS_MAX: usize = 64;
 
 /// With this many batches in flight, further batches are queued and then written together. On a disk that does fifty synced
 /// writes per second, writing a hundred batches takes as long as writing one.
 const SEPARATE_WRITES_MAX: usize = 16;
-
-/// How long an idle store waits for another batch before it writes a separate frame for the watermark (the durable index).
-const WATERMARK_DELAY: Nanos = Nanos(3_000_000);
 
 /// How long to wait for the next attempt after a segment could not be created.
 const CREATE_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
@@ -64,30 +63,18 @@ pub struct Store {
     /// batches.
     queue: VecDeque<(Epoch, Batch)>,
     ops: DiskOps,
-    in_flight: VecDeque<InFlightBatch>,
-    in_flight_bytes: usize,
-    /// Incremented by each truncation or log reset. Completions with an older value are stale.
-    fence: u32,
-    /// All appends up to this index have reached stable media. Unlike the durable index, it does not stop at damaged slots.
-    written_index: Index,
+    in_flight: InFlight,
     /// The highest index acknowledged to the order stage.
     reported_index: Index,
     writer_epoch: Epoch,
-    unknown_slots: BTreeSet<Index>,
-    repairs: BTreeMap<Index, Batch>,
-    fetches: Vec<Fetch>,
-    next_fetch_id: u64,
-    /// The highest durable index recorded in a frame on disk.
-    persisted_watermark: Index,
-    /// The commit index recorded in the last frame.
-    persisted_commit: Index,
-    /// The durable index and commit index for the next state frame, and the time at which that frame is due.
-    pending_watermark: ([Index; 2], Nanos),
+    damage: Damage,
+    fetches: Fetches,
+    watermark: Watermark,
     /// The log below this is no longer needed. It is recycled up to the first write in flight.
     recycle_below: Index,
     superblock: SuperblockWriter,
     space: SpaceState,
-    snapshots: Snapshots,
+    root_files: RootFiles,
     pages: Pages,
     /// A disk operation has completed since the last turn.
     has_events: bool,
@@ -96,22 +83,9 @@ pub struct Store {
     failed: bool,
 }
 
-/// A batch that is being written.
-#[derive(Debug)]
-struct InFlightBatch {
-    index: Index,
-    epoch: Epoch,
-    bytes: usize,
-    /// Writes that have not completed.
-    pending_writes: usize,
-}
-
 impl Store {
-    /// Creates the stage. `snapshots` lists the existing snapshot files. If two have the same index, the last one is used.
-    pub fn new(log: Log, snapshots: Vec<File>, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
-        let base = log.superblock().hard_state.base.index;
-        let lost_slots = log.slots().filter(|slot| !slot.is_present() && slot.index > base);
-        let unknown_slots = lost_slots.map(|slot| slot.index).collect();
+    /// Creates the stage. `root_files` lists the existing root files. If two have the same index, the last one is used.
+    pub fn new(log: Log, root_files: Vec<File>, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
         Store {
             rx,
             tx,
@@ -119,23 +93,16 @@ impl Store {
             blocked_request: None,
             queue: VecDeque::new(),
             ops: DiskOps::default(),
-            in_flight: VecDeque::new(),
-            in_flight_bytes: 0,
-            fence: 0,
-            written_index: log.last_index(),
+            in_flight: InFlight::new(log.last_index()),
             reported_index: log.durable(),
             writer_epoch: Epoch(0),
-            unknown_slots,
-            repairs: BTreeMap::new(),
-            fetches: Vec::new(),
-            next_fetch_id: 0,
-            persisted_watermark: log.durable(),
-            persisted_commit: log.commit(),
-            pending_watermark: ([Index(0); 2], Nanos(0)),
+            damage: Damage::new(&log),
+            fetches: Fetches::default(),
+            watermark: Watermark::new(log.durable(), log.commit()),
             recycle_below: Index(0),
             superblock: SuperblockWriter::default(),
             space: SpaceState::default(),
-            snapshots: Snapshots::new(log.cluster(), snapshots),
+            root_files: RootFiles::new(log.cluster(), root_files),
             pages: Pages::new(log.params().extent_bytes(), PageFiles::default(), Scrubber::default()),
             has_events: false,
             closing: false,
@@ -169,7 +136,7 @@ impl Store {
         format!(
             "store: waits with {blocked_request}; {}; {}; {}",
             self.ops.describe(),
-            self.snapshots.describe(),
+            self.root_files.describe(),
             self.pages.describe()
         )
     }
@@ -193,13 +160,13 @@ impl Store {
         match (op, result) {
             // Request a turn only after the last write of a batch, because there is nothing to acknowledge before that.
             (Op::Append { fence, index }, Ok(_)) => self.has_events = self.on_appended(fence, index) || had_events,
-            (Op::Watermark(watermark), Ok(_)) => self.persisted_watermark = self.persisted_watermark.max(watermark),
+            (Op::Watermark(durable), Ok(_)) => self.watermark.on_state_frame_written(durable),
             (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
             (Op::CreateSegment, result) => self.on_created(now, result.map(|_| ()), disk),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
             (Op::Pages(step), result) => self.on_pages(step, result, disk),
-            (Op::Snapshot(index, attempt, step), result) => self.on_snapshot((index, attempt, step), result, disk),
+            (Op::Root(index, step), result) => self.on_root_step(index, step, result, disk),
             (_, Err(fault)) => self.fail(fault),
         }
     }
@@ -221,13 +188,11 @@ impl Store {
         self.write_queued(now, disk);
         self.report_durable();
         self.ensure_spare_segment(now, disk);
-        if !self.repairs.is_empty() && !self.superblock.is_truncating() {
+        if !self.damage.repairs.is_empty() && !self.superblock.is_truncating() {
             self.start_repairs(disk);
         }
         let watermark_deadline = self.write_watermark_if_idle(now, disk);
-        let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
-        let background_deadline =
-            self.snapshots.turn(now, free_bytes, &mut self.ops, disk).min(self.turn_pages(now, disk));
+        let background_deadline = self.turn_pages(now, disk);
         self.flush();
         let retry_at = if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
         let deadline = self.retry_at().min(watermark_deadline).min(background_deadline).min(retry_at);
@@ -271,24 +236,21 @@ impl Store {
                 self.recycle_below = below;
             }
             StoreIn::Repair { batch } => {
-                let is_at_limit = self.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
+                let is_at_limit = self.damage.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
                 if self.superblock.is_truncating() || is_at_limit {
                     return Some(StoreIn::Repair { batch });
                 }
                 self.repair(batch, disk);
             }
             StoreIn::Fetch { request_id, from, bytes } => {
-                if self.fetch_count() >= FETCHES_MAX {
+                if self.fetches.is_full() {
                     return Some(StoreIn::Fetch { request_id, from, bytes });
                 }
                 self.fetch(request_id, from, bytes, disk);
             }
-            StoreIn::SnapshotChunk { .. }
-            | StoreIn::SnapshotSeal { .. }
-            | StoreIn::SnapshotRead { .. }
-            | StoreIn::SnapshotKeep { .. }
-            | StoreIn::SnapshotDiscard { .. }
-            | StoreIn::SnapshotRemove { .. } => return self.accept_snapshot(request, disk),
+            StoreIn::SnapshotKeep { index } => self.root_files.keep(index, &mut self.ops, disk),
+            StoreIn::SnapshotDiscard { index } => self.discard_checkpoint(index, disk),
+            StoreIn::SnapshotRemove { index } => self.root_files.remove(index, &mut self.ops, disk),
             StoreIn::CheckpointBegin { .. }
             | StoreIn::WriteExtent { .. }
             | StoreIn::CheckpointRoot { .. }
@@ -308,7 +270,7 @@ impl Store {
     /// Recycles the log below `recycle_below`. The new base must be durable first, and no in-flight write may target a freed
     /// file. Such writes exist, because a snapshot may cover a batch that a majority has stored but this disk has not.
     fn recycle(&mut self) {
-        let first_in_flight = self.in_flight.front().map_or(Index(u64::MAX), |entry| entry.index);
+        let first_in_flight = self.in_flight.first_index().unwrap_or(Index(u64::MAX));
         if self.recycle_below > self.log.superblock().hard_state.base.index.next()
             || self.recycle_below <= self.log.first_index()
             || self.ops.has_old_segment_writes()
@@ -318,7 +280,6 @@ impl Store {
         }
         let free_before = self.log.free_bytes(false);
         self.log.recycle(self.recycle_below.min(first_in_flight));
-        self.snapshots.on_recycled(self.log.free_bytes(false) - free_before);
         self.pages.on_recycled(self.log.free_bytes(false) - free_before);
         if first_in_flight >= self.recycle_below {
             self.recycle_below = Index(0);
@@ -337,16 +298,13 @@ impl Store {
             return;
         }
         let params = *self.log.params();
-        // How much may be written before the current snapshot or checkpoint makes progress.
-        let reserve = self.snapshots.reserved_log_bytes();
-        let mut budget = match reserve {
-            0 => self.pages.log_allowance(self.log.used_bytes()),
-            _ => self.log.free_bytes(!self.is_growth_blocked()).saturating_sub(reserve),
-        };
+        // How much may be written before the current checkpoint makes progress.
+        let mut budget = self.pages.log_allowance(self.log.used_bytes());
         while let Some((_, batch)) = self.queue.front()
             && budget > 0
             && self.in_flight.len() < params.window_batches as usize
-            && (self.in_flight.is_empty() || self.in_flight_bytes + batch.block().padded().len() <= params.window_bytes)
+            && (self.in_flight.is_empty()
+                || self.in_flight.bytes() + batch.block().padded().len() <= params.window_bytes)
         {
             let (epoch, batch) = self.queue.pop_front().expect("checked above");
             budget = budget.saturating_sub(batch.block().padded().len() as u64);
@@ -360,33 +318,21 @@ impl Store {
     fn append(&mut self, epoch: Epoch, batch: &Batch, disk: &mut impl Disk) -> Result<(), PlacementError> {
         let (index, bytes) = (batch.index(), batch.block().padded().len());
         let writes = self.log.append(batch)?;
-        self.persisted_commit = self.log.commit();
+        self.watermark.on_frame_started(self.log.commit());
         self.writer_epoch = epoch;
-        self.in_flight.push_back(InFlightBatch { index, epoch, bytes, pending_writes: writes.len() });
-        self.in_flight_bytes += bytes;
+        let op = self.in_flight.push(index, epoch, bytes, writes.len());
         self.pages.on_appended(batch.block().len() as u64);
         for write in writes {
-            self.ops.write(Op::Append { fence: self.fence, index }, write, disk);
+            self.ops.write(op, write, disk);
         }
         Ok(())
     }
 
     /// Records a completed write of the batch at `index`. Returns false if that batch still has writes in flight.
     fn on_appended(&mut self, fence: u32, index: Index) -> bool {
-        // The log has since been truncated or reset, so this completion is stale.
-        if fence != self.fence {
-            return true;
-        }
-        let Some(front) = self.in_flight.front().map(|entry| entry.index) else { return true };
-        let position = index.0.checked_sub(front.0).map(|position| position as usize);
-        let Some(entry) = position.and_then(|position| self.in_flight.get_mut(position)) else { return true };
-        entry.pending_writes = entry.pending_writes.saturating_sub(1);
-        let is_complete = entry.pending_writes == 0;
-        while self.in_flight.front().is_some_and(|entry| entry.pending_writes == 0) {
-            let completed = self.in_flight.pop_front().expect("checked above");
-            self.in_flight_bytes -= completed.bytes;
-            self.written_index = self.written_index.max(completed.index);
-            self.writer_epoch = completed.epoch;
+        let is_complete = self.in_flight.on_write(fence, index);
+        while let Some(epoch) = self.in_flight.pop_written() {
+            self.writer_epoch = epoch;
         }
         self.advance_durable();
         is_complete
@@ -395,8 +341,8 @@ impl Store {
     /// Advances the durable index, but stops before the first damaged slot, because an acknowledgement covers all earlier
     /// batches.
     fn advance_durable(&mut self) {
-        let last_intact =
-            self.unknown_slots.first().map_or(self.written_index, |damaged| damaged.prev().min(self.written_index));
+        let written = self.in_flight.written_index();
+        let last_intact = self.damage.unknown_slots.first().map_or(written, |damaged| damaged.prev().min(written));
         self.log.durable = self.log.durable.max(last_intact);
     }
 
@@ -408,29 +354,21 @@ impl Store {
         }
     }
 
-    /// When no batch is in flight, writes a frame that records the durable index and the commit index. It first waits briefly for
-    /// another batch, whose frame would record the same. Otherwise a sequential writer would cause three writes per batch instead
-    /// of two. Returns the time of the next check.
+    /// When no batch is in flight, writes a frame that records the durable index and the commit index. Returns the time of
+    /// the next check.
     fn write_watermark_if_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
         let has_input = !self.closing && (self.blocked_request.is_some() || !self.rx.is_empty());
         let is_idle = self.in_flight.is_empty() && !has_input;
-        if is_idle
-            && !self.superblock.is_truncating()
-            && (self.log.durable > self.persisted_watermark || self.log.commit() > self.persisted_commit)
-            && !self.ops.has_watermark_write()
-            && self.log.has_segment()
-        {
-            let watermark = [self.log.durable, self.log.commit()];
-            if self.pending_watermark.0 != watermark {
-                self.pending_watermark = (watermark, now.plus(WATERMARK_DELAY));
-            }
-            if now < self.pending_watermark.1 && !self.closing {
-                return self.pending_watermark.1;
-            }
-            self.persisted_commit = self.log.commit();
-            let write = self.log.state_frame();
-            self.ops.write(Op::Watermark(self.log.durable), write, disk);
+        if !is_idle || self.superblock.is_truncating() || self.ops.has_watermark_write() || !self.log.has_segment() {
+            return Nanos::MAX;
         }
+        let Some(due_at) = self.watermark.due_at(now, self.log.durable, self.log.commit()) else { return Nanos::MAX };
+        if now < due_at && !self.closing {
+            return due_at;
+        }
+        self.watermark.on_frame_started(self.log.commit());
+        let write = self.log.state_frame();
+        self.ops.write(Op::Watermark(self.log.durable), write, disk);
         Nanos::MAX
     }
 
@@ -443,63 +381,15 @@ impl Store {
     /// Whether no log write is in flight, and the watermark is on the disk.
     pub fn is_closed(&self) -> bool {
         let is_watermark_written =
-            self.log.durable <= self.persisted_watermark || !self.log.has_segment() || self.superblock.is_truncating();
+            self.watermark.covers(self.log.durable) || !self.log.has_segment() || self.superblock.is_truncating();
         self.failed || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
-    }
-
-    fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
-        let index = batch.index();
-        if !self.unknown_slots.contains(&index) {
-            // The slot is already intact or has left the log. Report it as repaired only if the log holds this very batch.
-            if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header())) {
-                self.outbox.push_back(StoreOut::Repaired { index });
-            }
-            return;
-        }
-        if self.log.matches_slot(&batch) {
-            self.repairs.insert(index, batch);
-            self.start_repairs(disk);
-        }
-    }
-
-    /// Starts the repairs whose disk location is known. A repair that must wait for a neighbouring slot is retried later.
-    fn start_repairs(&mut self, disk: &mut impl Disk) {
-        for index in self.repairs.keys().copied().collect::<Vec<_>>() {
-            if self.ops.is_repairing(index) {
-                continue;
-            }
-            match self.log.repair(&self.repairs[&index]) {
-                Ok(writes) => {
-                    for write in writes {
-                        self.ops.write(Op::Repair(index), write, disk);
-                    }
-                }
-                Err(PlacementError::Full | PlacementError::NeighbourUnknown) => {}
-            }
-        }
-    }
-
-    fn on_repaired(&mut self, index: Index) {
-        if self.ops.is_repairing(index) {
-            return; // The batch's body or frame is still in flight.
-        }
-        if self.repairs.remove(&index).is_some() && self.unknown_slots.remove(&index) {
-            self.log.set_present(index);
-            self.advance_durable();
-            self.outbox.push_back(StoreOut::Repaired { index });
-            // Report the durable index again, because order lowered its own copy when it learned of the damage.
-            let (epoch, up_to, used_bytes) = (self.writer_epoch, self.log.durable, self.log.used_bytes());
-            self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
-        }
     }
 
     fn on_superblock_written(&mut self, disk: &mut impl Disk) {
         let Some(completed) = self.superblock.on_written(&mut self.ops, disk) else { return };
         self.log.set_superblock(completed.superblock);
         if let Some(hard_state) = completed.hard_state {
-            // Batches that a snapshot covers need no repair.
-            self.unknown_slots = self.unknown_slots.split_off(&hard_state.base.index.next());
-            self.repairs = self.repairs.split_off(&hard_state.base.index.next());
+            self.damage.forget_up_to(hard_state.base.index);
             self.advance_durable();
             self.outbox.push_back(StoreOut::HardStateSaved(hard_state));
         }
@@ -520,15 +410,10 @@ impl Store {
     }
 
     fn on_truncated(&mut self) {
-        self.fence += 1;
-        self.in_flight.clear();
-        self.in_flight_bytes = 0;
-        self.written_index = self.log.last_index();
+        self.in_flight.reset(self.log.last_index());
         self.reported_index = self.log.durable;
-        self.persisted_watermark = self.log.durable;
-        self.persisted_commit = self.log.commit();
-        self.unknown_slots.retain(|&index| self.log.slot(index).is_some());
-        self.repairs.retain(|index, _| self.unknown_slots.contains(index));
+        self.watermark.reset(self.log.durable, self.log.commit());
+        self.damage.on_truncated(&self.log);
     }
 
     fn fail(&mut self, fault: DiskFault) {

@@ -57,7 +57,7 @@ pub const DENIED: u64 = u64::MAX;
 pub const AUTH: u8 = 6;
 /// Alarms, the storage policy and downgrades. Payload: a `MaintenanceOp`.
 pub const MAINTAIN: u8 = 7;
-/// A transaction that is a single guarded put. Needs feature level 2. Payload: a `GuardedPut`. Replies as for `WRITE`.
+/// A transaction that is a single guarded put. Payload: a `GuardedPut`. Replies as for `WRITE`.
 pub const UPDATE: u8 = 8;
 
 /// The first byte of a query whose response is a read view of all keys instead of bytes. If a `Query::Range` follows, the user

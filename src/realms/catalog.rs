@@ -65,9 +65,6 @@ use tables::TableId;
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
-/// The first feature level that has this realm.
-pub const LEVEL: u16 = 2;
-
 /// The id of the check that reports whether a node's host is reachable.
 pub const SERF_CHECK_ID: &str = "serfHealth";
 

@@ -32,7 +32,7 @@ pub const EXPIRE: u8 = 6;
 /// Raises the feature level, from the next command on, once all members support it. Payload: level u16.
 pub const RAISE_LEVEL: u8 = 7;
 
-/// Publishes a node's URLs for etcd clients. Needs feature level 2. Payload: `Announcement`.
+/// Publishes a node's URLs for etcd clients. Payload: `Announcement`.
 pub const ANNOUNCE: u8 = 8;
 
 /// A one-byte query that returns all announcements.

@@ -61,9 +61,6 @@ use store::{LEASES, META, Store};
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
-/// The feature level that introduces `ops::UPDATE`.
-pub const LEVEL: u16 = 2;
-
 /// Records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
 /// The number of record visits per command that are not charged as extra work.
@@ -474,11 +471,11 @@ impl Realm for Kv {
         self.latest_time = self.latest_time.max(now);
         self.auto_compactor.advance(now, self.store.revision);
         let remaining = limit.saturating_sub(out.len());
-        let (mut expired, level) = (Vec::new(), self.level);
+        let mut expired = Vec::new();
         if self.can_expire_leases() {
             self.timers.expire_due(now, remaining, |lease| expired.push(lease));
         }
-        let renewed_at = |lease| self.lease_record(lease).filter(|_| level > 1).map(|record| record.renewed_at.0);
+        let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
         out.extend(expired.into_iter().map(|lease| {
             let words = [Some(lease), renewed_at(lease)];
             (ops::EXPIRE, words.into_iter().flatten().flat_map(u64::to_le_bytes).collect())

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_base::checksum::hash128;
 use quorate_base::{Index, Nanos};
 use quorate_state::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
-use quorate_state::table::{PREFETCH_KEYS_MAX, Table};
+use quorate_state::table::PREFETCH_KEYS_MAX;
 use quorate_state::{Command, Envelope, RealmId};
 
 use super::catalog::{self, Catalog};
@@ -16,14 +16,18 @@ use super::core::{Admission, Core, RequestState};
 use super::kv::{self, Kv, ReadView};
 use super::register::Registers;
 use super::tree::{self, Tree};
-use super::v2::{self, V2};
+use super::v2::V2;
 use super::{ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm, precheck, reply};
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
 pub const FEATURE_LEVEL: u16 = 4;
 
-/// From this level on, nodes write checkpoints instead of snapshots, and send them to each other.
-pub const CHECKPOINT_LEVEL: u16 = 3;
+/// The oldest supported feature level, that of release 0.3.0. The first command of a new cluster raises the level to this one, so
+/// the doors and the pipeline never see a lower level.
+///
+/// A cluster that was founded with 0.3.0 or 0.3.1 began at level 1, and may have served clients before it reached this level.
+/// The realms keep the few rules of levels 1 and 2 that affect the state, because a node must be able to replay such a log.
+pub const OLDEST_LEVEL: u16 = 3;
 
 /// The level of release 0.3.1. From this level on, the realms apply stricter limits to commands.
 pub const LIMITS_LEVEL: u16 = 4;
@@ -116,10 +120,10 @@ impl Machine {
         Machine { kv, ..Machine::new() }
     }
 
-    /// The state of a new cluster with the given catalog. All members must support the catalog's feature level.
+    /// The state of a new cluster with the given catalog.
     pub fn with_catalog(catalog: Catalog) -> Machine {
         let mut machine = Machine { catalog, ..Machine::new() };
-        machine.core.raise_level(catalog::LEVEL);
+        machine.core.raise_level(OLDEST_LEVEL);
         machine
     }
 
@@ -151,15 +155,10 @@ impl Machine {
         ]
     }
 
-    /// The realms that exist at the current feature level. Older builds could not load a snapshot that contains others.
+    /// The realms that digests and snapshots cover. Level 1 had neither `catalog` nor `v2`.
     fn enabled_realms(&mut self) -> impl Iterator<Item = (RealmId, &mut dyn Realm)> {
-        let level = self.core.level();
-        let min_level = |id| match id {
-            RealmId::Catalog => catalog::LEVEL,
-            RealmId::V2 => v2::LEVEL,
-            _ => 0,
-        };
-        self.realms_mut().into_iter().filter(move |(id, _)| level >= min_level(*id))
+        let has_all = self.core.level() > 1;
+        self.realms_mut().into_iter().filter(move |(id, _)| has_all || !matches!(id, RealmId::Catalog | RealmId::V2))
     }
 
     fn realm(&self, realm_id: u8) -> Option<&dyn Realm> {
@@ -397,11 +396,6 @@ impl Machine {
         SnapshotEncoder::new(index, parts)
     }
 
-    /// The total number of pages that were copied on write because a frozen view shared them.
-    pub fn copied_pages(&self) -> u64 {
-        self.realms().iter().flat_map(|(_, realm)| realm.tables()).map(Table::copied_pages).sum()
-    }
-
     /// The number of records and their size in bytes, summed over all realms.
     pub fn size(&self) -> (u64, u64) {
         let realms = self.realms();
@@ -477,14 +471,11 @@ impl Machine {
     pub fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
         let mut count = 0;
         let mut commands = Vec::new();
-        let level = self.core.level();
-        self.kv.level = level;
+        self.kv.level = self.core.level();
         for (id, realm) in self.realms_mut() {
             realm.poll_due_commands(now, limit - count, &mut commands);
             for (kind, payload) in commands.drain(..) {
-                // Use `INTERNAL_USER` only from `CHECKPOINT_LEVEL` on. At older levels a member may run release 0.2.0, which
-                // denies that user and would skip a compaction that the others apply.
-                let principal = if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::INTERNAL_USER } else { 0 };
+                let principal = if id == RealmId::Kv { kv::ops::INTERNAL_USER } else { 0 };
                 Envelope { realm: id as u8, kind, principal, ..Envelope::default() }.write(&payload, out);
                 count += 1;
             }

@@ -40,9 +40,8 @@ fn rejection_count(command: &Command<'_>) -> u32 {
     }
 }
 
-/// Replaces each command that adds data with a rejection entry encoded for feature level `level`. Returns `None` if no command
-/// adds data.
-pub fn reject_growing_commands(commands: &[u8], level: u16) -> Option<Vec<u8>> {
+/// Replaces each command that adds data with a rejection entry. Returns `None` if no command adds data.
+pub fn reject_growing_commands(commands: &[u8]) -> Option<Vec<u8>> {
     if Command::decode_all(commands).all(|command| rejection_count(&command) == 0) {
         return None;
     }
@@ -54,7 +53,7 @@ pub fn reject_growing_commands(commands: &[u8], level: u16) -> Option<Vec<u8>> {
             0 => out.extend_from_slice(&commands[offset..end]),
             rejected => {
                 let rejection = Envelope { rejected_replies: rejected, ..command.envelope };
-                Command::encode(rejection, level, &mut out, |_| {}).expect("the payload is empty");
+                Command::encode(rejection, &mut out, |_| {}).expect("the payload is empty");
             }
         }
         offset = end;
@@ -97,7 +96,7 @@ mod tests {
             (vec![delete(), Op::Compact { revision: 1 }, Op::Revoke { lease: 1 }], 0),
         ] {
             let commands = write(ops, 1);
-            let actual = reject_growing_commands(&commands, 0)
+            let actual = reject_growing_commands(&commands)
                 .map_or(0, |rewritten| Command::decode_all(&rewritten).next().unwrap().envelope.rejected_replies);
             assert_eq!(actual, count);
         }
@@ -118,7 +117,7 @@ mod tests {
             }
             (statuses, machine.kv().revision())
         };
-        let rejected = reject_growing_commands(&write(vec![put(b"a"), put(b"b")], 1), 0).unwrap();
+        let rejected = reject_growing_commands(&write(vec![put(b"a"), put(b"b")], 1)).unwrap();
         assert_eq!(run(&rejected), (vec![Status::DiskFull; 2], 1));
         assert_eq!(run(&write(vec![put(b"a")], 2)), (vec![Status::Ok], 2));
     }

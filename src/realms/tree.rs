@@ -49,8 +49,8 @@ use store::{Store, table};
 
 use crate::{ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm};
 
-/// The feature level that adds `sasl` entries in ACLs and the upgrade of local sessions.
-pub const SASL_LEVEL: u16 = 2;
+/// The feature level that adds `sasl` entries in ACLs.
+const SASL_LEVEL: u16 = 2;
 
 /// The size of the record that holds the realm's counters.
 const META_RECORD_BYTES: usize = 17;

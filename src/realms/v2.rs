@@ -22,9 +22,6 @@ use quorate_state::{Command, Table};
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
-/// The first feature level that has this realm.
-pub const LEVEL: u16 = 2;
-
 const NODES: usize = 0;
 const EXPIRIES: usize = 1;
 const EVENTS: usize = 2;

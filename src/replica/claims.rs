@@ -241,7 +241,7 @@ impl Replica {
         !self.verifies_keys() || is_overdue && !self.is_leader_alive(now) && self.has_old_voter()
     }
 
-    /// Whether a voter runs release 0.3.0 or older. It cannot confirm a claim, and it accepts any claim itself.
+    /// Whether a voter runs release 0.3.0. It cannot confirm a claim, and it accepts any claim itself.
     fn has_old_voter(&self) -> bool {
         let is_old = |voter: &Member| {
             let node = MemberId { id: voter.id, incarnation: voter.incarnation };

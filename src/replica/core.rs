@@ -12,7 +12,6 @@ use crate::install::SnapshotInstall;
 use crate::leader::LeaderState;
 use crate::lease::LeaseContact;
 use crate::log::Log;
-use crate::member::decode_config;
 use crate::parts::{
     BatchRequests, DiskState, ElectionTimer, FollowerState, ForwardedReads, Promise, Retention, Snapshots, SpaceState,
     SuperblockState,
@@ -53,10 +52,7 @@ pub enum Effect {
     /// The next part of the delta that is being received.
     DeltaPart(Vec<u8>),
     /// The apply stage must load a fetched snapshot from disk. The caller then calls `on_snapshot_loaded`.
-    LoadSnapshot {
-        base: Base,
-        length: u64,
-    },
+    LoadSnapshot(Base),
     /// The log now starts at `base`. The `obsolete` snapshots may be deleted once the superblock records the new base.
     Rebased {
         base: Base,
@@ -136,10 +132,7 @@ pub struct Replica {
 impl Replica {
     pub fn new(options: Options, recovered: RecoveredState, now: Nanos) -> Replica {
         let hard_state = recovered.hard_state;
-        // Release 0.2.0 leaves members' keys out of the superblock, but the log still has them.
-        let config_batch = recovered.configs.iter().find(|batch| batch.index() == hard_state.config_index);
-        let config = config_batch.map_or(hard_state.config, decode_config);
-        let mut log = Log::new(hard_state.base, hard_state.config_index, config);
+        let mut log = Log::new(hard_state.base, hard_state.config_index, hard_state.config);
         for (header, state) in recovered.headers {
             log.restore(header, state);
         }
@@ -263,8 +256,8 @@ impl Replica {
                 self.on_append_rejected(now, from, epoch, read_round, hint, hint_epoch);
             }
             Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
-                let offer = SnapshotInstall::new(from, base, length, config, config_index);
-                self.on_snapshot_offer(now, from, epoch, is_leader, offer);
+                let offer = SnapshotInstall::new(from, base, config, config_index);
+                self.on_snapshot_offer(now, epoch, is_leader, length, offer);
             }
             Msg::SnapshotRequest { epoch, above } => self.on_snapshot_request(now, from, epoch, above),
             Msg::SnapshotPart { epoch, index, offset, bytes } => {

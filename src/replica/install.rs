@@ -1,17 +1,16 @@
 //! Installs a peer's snapshot: fetches it in parts, has it verified and loaded, and continues the log above it.
 //!
-//! For a checkpoint, only the delta from the local checkpoint is fetched. The apply stage builds a new checkpoint from it.
+//! Only the delta from the local checkpoint is fetched. The apply stage builds a new checkpoint from it.
 
 use std::collections::BTreeMap;
 
-use quorate_base::{Block, Epoch, Index, Membership, Nanos, NodeId};
+use quorate_base::{Epoch, Index, Membership, Nanos, NodeId};
 use quorate_journal::message::{Base, StoreIn};
-use quorate_journal::snapshot;
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
-/// The number of snapshot bytes per message.
+/// The nominal size of a part of a delta. Offsets in messages advance by this amount for each part.
 pub const PART_BYTES: usize = 256 << 10;
 /// The sentinel length in the offer of a checkpoint, whose delta has no known length.
 pub const DELTA_LENGTH: u64 = u64::MAX;
@@ -23,20 +22,18 @@ const PARTS_IN_FLIGHT_MAX: u64 = 16;
 pub struct SnapshotInstall {
     pub from: NodeId,
     pub base: Base,
-    /// Length of the whole file.
-    pub length: u64,
     pub config: Membership,
     pub config_index: Index,
-    /// The parts before `offset` have arrived and were passed to the store; those before `requested_offset` were requested.
+    /// The parts before `offset` have arrived and were passed on; those before `requested_offset` were requested.
     offset: u64,
     requested_offset: u64,
     /// Parts that arrived out of order.
     out_of_order: BTreeMap<u64, Vec<u8>>,
-    /// Parts that the store has not written yet.
+    /// Parts that the apply stage has not consumed yet.
     unwritten_parts: u64,
     phase: Phase,
     progress_at: Nanos,
-    /// For a delta, the index of the local checkpoint that it builds on. `None` until the apply stage has reported it.
+    /// The index of the local checkpoint that the delta builds on. `None` until the apply stage has reported it.
     since: Option<Index>,
     /// The source has stopped responding. A new offer of the same snapshot resumes the fetch.
     stalled: bool,
@@ -45,7 +42,7 @@ pub struct SnapshotInstall {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Fetching,
-    /// All bytes have arrived; the store reads them back.
+    /// All parts have arrived; the store writes and verifies the root.
     Verifying,
     /// The apply stage is loading the snapshot.
     Loading,
@@ -54,17 +51,10 @@ enum Phase {
 }
 
 impl SnapshotInstall {
-    pub(super) fn new(
-        from: NodeId,
-        base: Base,
-        length: u64,
-        config: Membership,
-        config_index: Index,
-    ) -> SnapshotInstall {
+    pub(super) fn new(from: NodeId, base: Base, config: Membership, config_index: Index) -> SnapshotInstall {
         SnapshotInstall {
             from,
             base,
-            length,
             config,
             config_index,
             offset: 0,
@@ -78,11 +68,9 @@ impl SnapshotInstall {
         }
     }
 
-    /// Whether `offer` is for the bytes that are being fetched. A snapshot is identical on all nodes, but a delta depends on its
-    /// source.
+    /// Whether `offer` is for the delta that is being fetched. A delta depends on its source.
     fn is_same(&self, offer: &SnapshotInstall) -> bool {
-        (self.base, self.length) == (offer.base, offer.length)
-            && (self.from == offer.from || self.length != DELTA_LENGTH)
+        (self.base, self.from) == (offer.base, offer.from)
     }
 }
 
@@ -112,11 +100,12 @@ impl Replica {
     pub(super) fn on_snapshot_offer(
         &mut self,
         now: Nanos,
-        from: NodeId,
         epoch: Epoch,
         is_leader: bool,
+        length: u64,
         offer: SnapshotInstall,
     ) {
+        let from = offer.from;
         if is_leader && !self.accept_leader(now, from, epoch)
             || self.disk.is_truncating()
             || self.is_finishing_install()
@@ -138,13 +127,15 @@ impl Replica {
         if !is_useful || offer.base.index < self.log.base().index {
             return self.report_log_end(); // The offered snapshot is not needed.
         }
+        if length != DELTA_LENGTH {
+            // The sender has only a snapshot file at this index. This request makes it write a checkpoint, and offer that.
+            return self.send(from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
+        }
         if !self.snapshots.can_fetch(now, base) {
             return; // Ignoring the offer is safe, because the sender repeats it.
         }
         match &mut self.install {
-            // The same snapshot, perhaps from a new leader: the bytes are identical, so continue the fetch.
             Some(current) if current.is_same(&offer) => {
-                current.from = from;
                 current.stalled = false;
                 current.requested_offset = current.offset; // Request the in-flight parts again, since they may be lost.
             }
@@ -155,7 +146,7 @@ impl Replica {
                 if let Some(local_base) = self.next_base(0, false).filter(|_| base > self.log.last_index()) {
                     self.rebase(now, local_base);
                 }
-                self.effects.extend((offer.length == DELTA_LENGTH).then_some(Effect::ReceiveDelta(offer.base)));
+                self.effects.push(Effect::ReceiveDelta(offer.base));
                 self.install = Some(offer);
             }
         }
@@ -166,31 +157,19 @@ impl Replica {
     /// Requests as many parts as may be in flight.
     fn request_parts(&mut self) {
         let epoch = self.promised();
-        let is_ready = |install: &&mut SnapshotInstall| install.length != DELTA_LENGTH || install.since.is_some();
-        let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching).filter(is_ready)
-        else {
-            return;
-        };
-        let (to, index, since, mut offsets) = (install.from, install.base.index, install.since, Vec::new());
-        while install.requested_offset < install.length
-            && (install.requested_offset - install.offset).div_ceil(PART_BYTES as u64) + install.unwritten_parts
-                < PARTS_IN_FLIGHT_MAX
+        let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching) else { return };
+        let Some(since) = install.since else { return };
+        let (to, index, mut offsets) = (install.from, install.base.index, Vec::new());
+        while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_parts
+            < PARTS_IN_FLIGHT_MAX
         {
             if !install.out_of_order.contains_key(&install.requested_offset) {
                 offsets.push(install.requested_offset);
             }
-            install.requested_offset = (install.requested_offset + PART_BYTES as u64).min(install.length);
+            install.requested_offset += PART_BYTES as u64;
         }
         for offset in offsets {
-            self.send(
-                to,
-                since.map_or(Msg::FetchSnapshot { epoch, index, offset }, |since| Msg::FetchDelta {
-                    epoch,
-                    index,
-                    since,
-                    offset,
-                }),
-            );
+            self.send(to, Msg::FetchDelta { epoch, index, since, offset });
         }
     }
 
@@ -205,17 +184,16 @@ impl Replica {
         self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
     }
 
-    /// Sends an empty fetch while the snapshot is being verified and loaded, so that the leader keeps retaining its log for this
+    /// Reports progress while the snapshot is being verified and loaded, so that the leader keeps retaining its log for this
     /// node.
     pub(super) fn keep_fetch_alive(&mut self) {
         let epoch = self.promised();
         if let Some(install) = self.install.as_ref().filter(|install| install.phase != Phase::Fetching) {
-            let (to, index, offset) = (install.from, install.base.index, install.length);
-            self.send(to, Msg::FetchSnapshot { epoch, index, offset });
+            self.send(install.from, Msg::FetchSnapshot { epoch, index: install.base.index, offset: DELTA_LENGTH });
         }
     }
 
-    /// Called when a part is on disk, which makes space for another request.
+    /// Called when the apply stage has consumed a part, which makes space for another request.
     pub fn on_part_written(&mut self, index: Index) {
         if let Some(install) = self.install.as_mut().filter(|install| install.base.index == index) {
             install.unwritten_parts = install.unwritten_parts.saturating_sub(1);
@@ -237,34 +215,19 @@ impl Replica {
         }
         let Some(install) = &mut self.install else { return };
         let is_current = install.from == from && install.base.index == index && install.phase == Phase::Fetching;
-        // Parts start at multiples of their size, and only the last one is shorter.
-        let length = install.length.saturating_sub(offset).min(PART_BYTES as u64);
         let is_expected =
             offset >= install.offset && offset < install.requested_offset && offset.is_multiple_of(PART_BYTES as u64);
-        if !is_current || !is_expected || install.since.is_none() && (bytes.is_empty() || bytes.len() as u64 != length)
-        {
+        if !is_current || !is_expected {
             return;
         }
         install.progress_at = now;
         install.out_of_order.insert(offset, bytes);
         while let Some(bytes) = install.out_of_order.remove(&install.offset) {
             install.unwritten_parts += 1;
-            if install.since.is_some() {
-                install.offset += PART_BYTES as u64;
-                self.effects.push(Effect::DeltaPart(bytes));
-                continue;
-            }
-            let (offset, block) = (install.offset, Block::from_slice(&bytes));
-            install.offset += bytes.len() as u64;
-            self.effects.push(Effect::Store(StoreIn::SnapshotChunk { index, offset, block, total_bytes: 0 }));
+            install.offset += PART_BYTES as u64;
+            self.effects.push(Effect::DeltaPart(bytes));
         }
-        if install.offset == install.length {
-            install.phase = Phase::Verifying;
-            let (length, seal) = (install.length, snapshot::encode_seal(&install.base));
-            self.effects.push(Effect::Store(StoreIn::SnapshotSeal { index, length, seal }));
-        } else {
-            self.request_parts();
-        }
+        self.request_parts();
     }
 
     /// The store has read back a fetched snapshot. Returns whether it belongs to the current install.
@@ -278,8 +241,7 @@ impl Replica {
         };
         if verified {
             install.phase = Phase::Loading;
-            let (base, length) = (install.base, install.length);
-            self.effects.push(Effect::LoadSnapshot { base, length });
+            self.effects.push(Effect::LoadSnapshot(install.base));
         } else {
             self.abandon_install(); // Damaged in transit or on the disk: start again.
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));

@@ -5,9 +5,6 @@ use quorate_base::{Fingerprint, Incarnation, Member, MemberId, Membership, Role}
 
 use crate::core::Replica;
 
-/// The first feature level at which keys are recorded. Release 0.2.0 would drop them from the configuration.
-const KEYS_FEATURE_LEVEL: u16 = 2;
-
 impl Replica {
     /// Records the directory key with which `node` has authenticated.
     pub fn set_key(&mut self, node: MemberId, key: Fingerprint) {
@@ -51,7 +48,7 @@ impl Replica {
     /// The incarnation and key of `member`, if they are known but not yet recorded. For a permanent learner, both are recorded
     /// only after it has caught up, because until then another disk may replace it.
     fn unrecorded_key(&self, member: &Member, include_learners: bool) -> Option<(Incarnation, Fingerprint)> {
-        if self.feature_level < KEYS_FEATURE_LEVEL || member.key.is_some() {
+        if member.key.is_some() {
             return None;
         }
         let has_incarnation = member.incarnation != Incarnation::UNKNOWN;

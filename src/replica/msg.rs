@@ -113,12 +113,12 @@ pub enum Msg {
         /// Whether the sender leads. Without a leader, other nodes may offer missing data.
         is_leader: bool,
         base: Base,
-        /// The length of the snapshot file, or `DELTA_LENGTH` for a checkpoint.
+        /// Always `DELTA_LENGTH`, unless release 0.3.0 or 0.3.1 offers the snapshot file that it was restored from.
         length: u64,
         config: Membership,
         config_index: Index,
     },
-    /// Requests the snapshot's bytes from `offset` on.
+    /// Reports that the sender is still verifying or loading the snapshot. `offset` is `DELTA_LENGTH`.
     FetchSnapshot {
         epoch: Epoch,
         index: Index,
@@ -206,7 +206,7 @@ pub enum Msg {
         id: u64,
         verdict: Verdict,
     },
-    /// Like `FetchSnapshot`, for the delta from the sender's checkpoint at `since` to the receiver's at `index`. Parts vary in
+    /// Requests a part of the delta from the sender's checkpoint at `since` to the receiver's at `index`. Parts vary in
     /// length, but `offset` advances by `PART_BYTES` per part.
     FetchDelta {
         epoch: Epoch,

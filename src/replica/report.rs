@@ -14,7 +14,7 @@ pub struct LogReport {
     pub torn: bool,
     /// Whether the voter's base snapshot is damaged.
     pub stateless: bool,
-    /// The state of the slot that the candidate has lost. Builds up to 0.2 do not send this.
+    /// The state of the slot that the candidate has lost.
     pub slot: Option<(Index, SlotReport)>,
 }
 

@@ -5,6 +5,7 @@ use quorate_journal::message::Base;
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
+use crate::install::DELTA_LENGTH;
 use crate::peer::{Peer, ReplicationMode};
 
 /// After this many election timeouts without progress, a fetch no longer delays the recycling of the log.
@@ -232,8 +233,7 @@ impl Replica {
     fn send_snapshot_offer(&mut self, to: NodeId, base: Base) {
         let (config_index, config) = self.log.config_for(base.index).clone();
         let (epoch, is_leader) = (self.promised(), self.is_leader());
-        // The order stage fills in the length, since it knows the file.
-        self.send(to, Msg::SnapshotOffer { epoch, is_leader, base, length: 0, config, config_index });
+        self.send(to, Msg::SnapshotOffer { epoch, is_leader, base, length: DELTA_LENGTH, config, config_index });
     }
 
     /// Handles a request from a node that has lost its state or a batch. While there is no leader, any node may offer a snapshot,

@@ -91,7 +91,7 @@ impl PageReader for DataDir {
     }
 
     /// Re-executes the binary. The process keeps its pid, so a supervisor does not notice. For peers and for recovery, the
-    /// restart is equivalent to a crash.
+    /// restart is equivalent to a crash. If the restart fails, the process exits with the status for damaged data.
     fn restart(&self, reason: &str) {
         tracing::error!("{reason}; starting again, to load an older checkpoint or to fetch the state from a peer");
         crate::threads::unpin();
@@ -99,6 +99,7 @@ impl PageReader for DataDir {
         tracing::error!(
             "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in its environment"
         );
+        std::process::exit(crate::ExitStatus::DamagedData as i32);
     }
 }
 

@@ -17,6 +17,7 @@ use quorate_base::ports::Listener;
 use quorate_base::{ANYBODY, ClusterId, Member, Nanos, NodeId, Permission, Permissions};
 use quorate_doors::{self as doors, NodeSettings, TlsMode, listener};
 use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_tls as tls;
 
 use crate::mover;
@@ -33,10 +34,6 @@ pub enum Runtime {
     /// A glommio executor, in builds with the Cargo feature `glommio`.
     Glommio,
 }
-
-/// The lowest feature level at which a cluster can be held. Below it, members have no directory keys, and most etcd and Consul
-/// features do not work.
-const HOLD_LEVEL_MIN: u16 = 2;
 
 pub(crate) const NO_GLOMMIO: &str = "this build has no glommio; choose `io_uring`, or build with `--features glommio`";
 
@@ -125,8 +122,8 @@ keys! {
         /// clock runs a third faster than another's, or stops. After a leader fails, the others wait until its lease expires.
         /// Before you switch this off, keep the node stopped for --election-timeout-ms [default: no]
         pub lease_reads: bool,
-        /// Keep the cluster from rising above this feature level, so that all members can return to an older release: 2 for
-        /// 0.2.1. It never lowers the level [default: the level rises once all members support it]
+        /// Keep the cluster from rising above this feature level, so that all members can return to an older release: 3 for
+        /// 0.3.0. It never lowers the level [default: the level rises once all members support it]
         #[arg(value_name = "LEVEL")]
         pub hold_feature_level: u16,
         /// Exit with status 4 when this node has been removed from the cluster [default: keep running, and report the removal in
@@ -359,8 +356,8 @@ impl Args {
         if self.memory.is_some_and(|Size(bytes)| bytes < crate::budget::BUDGET_MIN) {
             return Err(config_error("memory", format!("at least {}M", crate::budget::BUDGET_MIN >> 20)));
         }
-        if self.hold_feature_level.is_some_and(|level| level < HOLD_LEVEL_MIN) {
-            return Err(config_error("hold-feature-level", format!("at least {HOLD_LEVEL_MIN}, the level of 0.2.1")));
+        if self.hold_feature_level.is_some_and(|level| level < OLDEST_LEVEL) {
+            return Err(config_error("hold-feature-level", format!("at least {OLDEST_LEVEL}, the level of 0.3.0")));
         }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let election_timeout = self.election_timeout_ms.unwrap_or(900);

@@ -7,7 +7,6 @@ mod key;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
-use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,9 +20,8 @@ use crate::late_writes;
 const LOCK_FILE: &str = "lock";
 const TEMP_SUFFIX: &str = ".new";
 
-/// The *spare* is the file of the last removed snapshot, which the next snapshot overwrites. Freeing and allocating a gigabyte
-/// for every snapshot delayed log writes by up to 25 ms on file systems with trim. The spare also reserves space: if other
-/// programs fill the file system, the snapshot that frees the log can still be written.
+/// The *spare* is the last removed root file, which the next root overwrites. It reserves space: if other programs fill the file
+/// system, the checkpoint that frees the log can still be completed.
 const SPARE_FILE: &str = "spare";
 
 /// The write size for zero-filling a new file. It is small so that log writes see little delay.
@@ -164,7 +162,8 @@ impl DataDir {
         self.create_file(file, len, true)
     }
 
-    /// Like `create`, but at full speed. For use before the event loops start, when no other writes compete for the disk.
+    /// Like `create`, but at full speed. For use before the event loops start, when no other writes compete for the disk. Does
+    /// not reuse the spare, because a blocking writer cannot truncate a file.
     pub fn create_unthrottled(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
         self.create_file(file, len, false)
     }
@@ -175,7 +174,7 @@ impl DataDir {
             if self.path_of(file).try_exists()? {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"));
             }
-            if file.snapshot_index().is_some() && self.take_spare(file)? {
+            if is_throttled && file.snapshot_index().is_some() && self.take_spare(file)? {
                 return Ok(());
             }
             // Once page files exist, most snapshot files are small checkpoint roots. Release a large spare, because the page
@@ -238,18 +237,6 @@ impl DataDir {
             Ok(Some(ShrinkingFile { file, path, handle, current_len, target_len: Some(len) }))
         };
         attempt().map_err(|e| disk_fault("truncation", file, len, e))
-    }
-
-    /// Releases the disk space of `ranges` without changing the file's size.
-    pub fn punch_holes(&self, file: ports::File, ranges: &[Range<u64>]) -> Result<(), DiskFault> {
-        let attempt = || {
-            self.check_writable()?;
-            let handle = OpenOptions::new().write(true).open(self.path_of(file))?;
-            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            ranges.iter().try_for_each(|range| fallocate(&handle, mode, range.start, range.end - range.start))?;
-            handle.sync_all()
-        };
-        attempt().map_err(|e| disk_fault("release of space", file, 0, e))
     }
 
     /// Renames the spare to `file`, or returns false if there is no spare. First removes the last page, which held the old

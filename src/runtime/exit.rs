@@ -81,6 +81,7 @@ fn journal_exit_status(error: &OpenError) -> ExitStatus {
         | OpenError::UnsupportedFormat { .. }
         | OpenError::Snapshot(SnapshotFileError::UnsupportedVersion { .. })
         | OpenError::OldSnapshot
+        | OpenError::OldRelease { .. }
         | OpenError::InvalidParams(_) => ExitStatus::InvalidConfig,
         OpenError::SuperblockMissing { .. }
         | OpenError::FormatInterrupted

@@ -1,10 +1,9 @@
-//! Creates, truncates and removes files and punches holes on a separate thread, because these operations would block an event
+//! Creates, truncates and removes files on a separate thread, because these operations would block an event
 //! loop for too long.
 //!
 //! Large files are shrunk in steps, and only while no other job is queued, because the log may be waiting for a new file.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
@@ -17,7 +16,6 @@ use crate::waker::LoopWaker;
 enum Job {
     Create { token: u64, file: File, len: u64 },
     Truncate { token: u64, file: File, len: u64 },
-    PunchHoles { token: u64, file: File, ranges: Vec<Range<u64>> },
     Remove { token: u64, file: File },
 }
 
@@ -50,9 +48,6 @@ impl FileWorker {
                         }
                         result => DiskEvent::Written { token, result: result.map(|_| ()) },
                     },
-                    Ok(Job::PunchHoles { token, file, ranges }) => {
-                        DiskEvent::Written { token, result: dir.punch_holes(file, &ranges) }
-                    }
                     Ok(Job::Remove { token, file }) => match dir.begin_remove(file) {
                         Ok(Some(target)) => {
                             shrinking.push_back((token, target));
@@ -91,10 +86,6 @@ impl FileWorker {
 
     pub fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.push(Job::Truncate { token, file, len });
-    }
-
-    pub fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.push(Job::PunchHoles { token, file, ranges });
     }
 
     pub fn remove(&mut self, token: u64, file: File) {

@@ -1,22 +1,76 @@
-//! Creates the data directory of a new node from imported state.
+//! Creates the data directory of a founding member from a backup or from imported state. The state becomes its first checkpoint.
 
 use std::sync::Arc;
 
-use quorate_base::{Block, ClusterId};
-use quorate_journal as journal;
+use quorate_base::checksum::{Hasher, hash128};
+use quorate_base::ports::{BlockingDisk, File};
+use quorate_base::{Block, BootCount, Chain, ClusterId, Epoch, Index, Nanos};
+use quorate_journal::message::Base;
+use quorate_journal::snapshot::{self, VerifiedSnapshot};
+use quorate_journal::{self as journal, OpenError};
+use quorate_pipeline::checkpoints::{Conversion, ConvertError};
 
 use super::serve::{bootstrap_values, journal_error};
 use crate::config::Config;
 use crate::start::StartError;
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
-/// Formats the data directory and returns the cluster id. `chunks` hold the cluster's first snapshot, at index 1.
+/// Formats the data directory and returns the cluster id. `chunks` hold a snapshot at index 1. All founding members must get the
+/// same chunks, or their logs will not match.
 pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {
-    let mut disk = FileDisk::new(Arc::new(DataDir::open(&config.data_dir)?));
-    let (cluster, member_id, members, boot) = bootstrap_values(config, false);
+    let index = Index(1);
+    format_with_checkpoint(config, index, BootCount(0), |conversion, disk, _| {
+        let mut hasher = Hasher::default();
+        for chunk in chunks {
+            hasher.update(&chunk);
+            conversion.feed(disk, &chunk)?;
+        }
+        Ok(Base { index, epoch: Epoch(1), chain: Chain(hasher.digest()), ticks: Nanos(0) })
+    })
+}
+
+/// Formats the data directory and returns the cluster id. The initial state is the snapshot in `source`, which the caller has
+/// verified. Boot counts begin above `max_boot`, the highest boot count in that state.
+pub fn format_from_snapshot(
+    config: &Config,
+    verified: &VerifiedSnapshot,
+    max_boot: BootCount,
+    source: &mut impl BlockingDisk,
+) -> Result<ClusterId, StartError> {
+    let old_base =
+        snapshot::decode_seal(&verified.seal).ok_or_else(|| journal_error(config, OpenError::OldSnapshot))?;
+    format_with_checkpoint(config, old_base.index, max_boot, |conversion, disk, cluster| {
+        let file = File::Snapshot(old_base.index);
+        conversion.feed_file(disk, &verified.trailer, |_, offset, buf| source.read(file, offset, buf))?;
+        // All founders derive the same chain without communicating. The cluster id makes the chain unique to this cluster.
+        let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
+        Ok(Base { chain: Chain(hash128(&chain_seed)), ..old_base })
+    })
+}
+
+/// Writes the checkpoint at `index`, and then the log and the superblock, which makes the directory valid. `feed` supplies the
+/// snapshot, and returns the position after which the log begins.
+fn format_with_checkpoint(
+    config: &Config,
+    index: Index,
+    max_boot: BootCount,
+    feed: impl FnOnce(&mut Conversion, &mut FileDisk, ClusterId) -> Result<Base, ConvertError>,
+) -> Result<ClusterId, StartError> {
+    let dir = Arc::new(DataDir::open(&config.data_dir)?);
+    let mut disk = FileDisk::new(dir.clone());
+    if let Some((file, _)) = disk.files()?.first() {
+        return Err(journal_error(config, OpenError::Exists { file: *file }));
+    }
+    let (cluster, member_id, founders, first_boot) = bootstrap_values(config, false);
     let params = disk_space::for_new_directory(config)?.params();
-    let result = journal::format_from_snapshot(&mut disk, cluster, member_id, members, boot, &params, chunks);
-    result.map_err(|error| journal_error(config, error))?;
+    let convert_error = |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
+    let mut conversion = Conversion::new(&mut disk, index, params.extent_bytes())?;
+    let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
+    conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
+    let boot = first_boot.max(BootCount(max_boot.0 + 1));
+    journal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params)
+        .map_err(|error| journal_error(config, error))?;
     blocker_files::create(&config.data_dir);
+    dir.generate_key()?;
     Ok(cluster)
 }

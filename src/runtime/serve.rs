@@ -7,11 +7,8 @@ use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_base::checksum::hash128;
 use quorate_base::ports::{BlockingDisk, File};
-use quorate_base::{BlockMut, BootCount, Chain, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Role};
-use quorate_journal::message::Base;
-use quorate_journal::snapshot::{self, Trailer, VerifiedSnapshot};
+use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Role};
 use quorate_journal::{self as journal, ExpectedOwner, OpenError, OpenedJournal, Params, superblock};
 
 use self::node::Node;
@@ -128,50 +125,6 @@ pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, Membe
     };
     let unix_time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     (cluster, member_id, Membership::new(members), BootCount(unix_time.as_millis() as u64))
-}
-
-/// Formats the directory of a founding member of a new cluster. The initial state is the snapshot in `source`, which the caller
-/// has verified. Boot counts begin above `max_boot`, the highest boot count in that state.
-pub fn format_from_snapshot(
-    config: &Config,
-    verified: &VerifiedSnapshot,
-    max_boot: BootCount,
-    source: &mut impl BlockingDisk,
-) -> Result<ClusterId, StartError> {
-    let start_error = |error: OpenError| journal_error(config, error);
-    let old_base = snapshot::decode_seal(&verified.seal).ok_or_else(|| start_error(OpenError::OldSnapshot))?;
-    let dir = Arc::new(DataDir::open(&config.data_dir)?);
-    let mut disk = FileDisk::new(dir.clone());
-    if let Some((file, _)) = disk.files()?.first() {
-        return Err(start_error(OpenError::Exists { file: *file }));
-    }
-    let (cluster, member_id, founders, first_boot) = bootstrap_values(config, false);
-    // All founders derive the same chain without communicating. The cluster id makes the chain unique to this cluster.
-    let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
-    let base = Base { chain: Chain(hash128(&chain_seed)), ..old_base };
-    let file = File::Snapshot(base.index);
-    disk.create(file, 0)?;
-    let mut offset = 0;
-    while offset < verified.trailer.seal_offset() {
-        let mut chunk = BlockMut::zeroed((verified.trailer.seal_offset() - offset).min(1 << 20) as usize);
-        source.read(file, offset, chunk.bytes_mut())?;
-        offset += chunk.len() as u64;
-        disk.write(file, offset - chunk.len() as u64, &chunk.freeze())?;
-    }
-    let seal = snapshot::encode_seal(&base);
-    let (seal_length, hash) = (seal.len() as u64, hash128(&seal));
-    let trailer = Trailer { cluster, seal_length, seal_hash: hash, ..verified.trailer };
-    disk.write(file, trailer.seal_offset(), &seal)?;
-    disk.write(file, trailer.offset(), &trailer.encode())?;
-    // Verify the copy before writing the superblock, which makes the directory valid.
-    let copy_check = snapshot::read_verified(&mut disk, cluster, base.index, |_| {});
-    copy_check.map_err(|error| start_error(error.into()))?;
-    let boot = first_boot.max(BootCount(max_boot.0 + 1));
-    let params = disk_space::for_new_directory(config)?.params();
-    journal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params).map_err(start_error)?;
-    blocker_files::create(&config.data_dir);
-    dir.generate_key()?;
-    Ok(cluster)
 }
 
 pub(super) fn journal_error(config: &Config, error: OpenError) -> StartError {

@@ -52,6 +52,8 @@ pub enum StartError {
     Dir(#[from] DirError),
     #[error("{dir}: {error}")]
     Journal { dir: String, error: OpenError },
+    #[error("cannot write the state to {dir}: {error}. Empty that directory before the next attempt")]
+    Convert { dir: String, error: quorate_pipeline::checkpoints::ConvertError },
     #[error("{0}; check the device, then start again")]
     Disk(#[from] DiskFault),
     #[error("cannot determine the free space of {dir}: {error}")]

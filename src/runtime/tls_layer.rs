@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_base::ports::{CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
@@ -582,10 +581,6 @@ impl<P: Ports> Disk for TlsPorts<'_, P> {
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.ports.truncate(token, file, len);
-    }
-
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.ports.punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -115,7 +115,6 @@ enum DiskOp {
     Read { file: File, offset: u64, len: usize },
     Create { file: File, len: u64 },
     Truncate { file: File, len: u64 },
-    PunchHoles { file: File, ranges: Vec<Range<u64>> },
     Remove { file: File },
 }
 
@@ -137,8 +136,6 @@ pub struct VirtualDisk {
     late_writes: Vec<(Nanos, File, u64, Block)>,
     /// Pages that cannot be read until they are written again.
     bad_pages: BTreeSet<(File, usize)>,
-    /// Pages that take no space until they are written again.
-    holes: BTreeSet<(File, usize)>,
     last_op_id: u64,
     rng: Rng,
     pub options: DiskOptions,
@@ -175,7 +172,6 @@ impl VirtualDisk {
             pending_ops: BTreeMap::new(),
             late_writes: Vec::new(),
             bad_pages: BTreeSet::new(),
-            holes: BTreeSet::new(),
             last_op_id: 0,
             rng,
             options: DiskOptions::default(),
@@ -208,7 +204,6 @@ impl VirtualDisk {
         self.pending_ops.clear();
         self.late_writes.clear();
         self.bad_pages.clear();
-        self.holes.clear();
         self.contents = image.contents;
         *self.extent_store.extents() = image.extents;
         self.durability.restore(image.durability);
@@ -256,7 +251,7 @@ impl VirtualDisk {
     /// Whether the files may grow by `extra_bytes` bytes. Each out-of-space result is counted in `fault_stats`.
     fn has_space(&mut self, extra_bytes: usize) -> bool {
         let total_bytes = || self.contents.values().chain(&self.spare).map(Vec::len).sum::<usize>();
-        let used_bytes = || total_bytes() + extra_bytes - self.holes.len() * PAGE;
+        let used_bytes = || total_bytes() + extra_bytes;
         let exceeds_capacity = self.options.capacity.is_some_and(|capacity| used_bytes() as u64 > capacity);
         let is_full = extra_bytes > 0 && (self.options.is_full || exceeds_capacity);
         self.fault_stats.full += u64::from(is_full);
@@ -275,7 +270,6 @@ impl VirtualDisk {
         self.pending_ops.clear();
         self.late_writes.clear();
         self.bad_pages.clear();
-        self.holes.clear();
         (self.writes_until_crash, self.crashed) = (None, false);
         self.durability.start_new_disk();
         self.atlas.durable_index = self.durability.durable_index;
@@ -319,7 +313,6 @@ impl VirtualDisk {
         }
         for page in offset as usize / PAGE..(offset as usize + bytes.len()) / PAGE {
             self.bad_pages.remove(&(file, page));
-            self.holes.remove(&(file, page));
         }
         if is_complete {
             self.record_durable(file, offset, bytes);
@@ -379,10 +372,6 @@ impl VirtualDisk {
             }
             DiskOp::Create { file, len } => DiskEvent::Created { token, result: self.finish_create(file, len) },
             DiskOp::Truncate { file, len } => DiskEvent::Written { token, result: self.finish_truncate(file, len) },
-            DiskOp::PunchHoles { file, ranges } => {
-                ranges.into_iter().for_each(|range| self.punch_hole(file, range));
-                DiskEvent::Written { token, result: Ok(()) }
-            }
             DiskOp::Remove { file } => {
                 self.remove_file(file);
                 DiskEvent::Removed { token, result: Ok(()) }
@@ -409,8 +398,7 @@ impl VirtualDisk {
             None => return Err(fault("no such file")),
             Some(image) if file.can_grow() => {
                 let extra_bytes = (offset as usize + bytes.len()).saturating_sub(image.len());
-                let (first, end) = (offset as usize / PAGE, (offset as usize + bytes.len()) / PAGE);
-                if !self.has_space(extra_bytes + self.holes.range((file, first)..(file, end)).count() * PAGE) {
+                if !self.has_space(extra_bytes) {
                     return Err(fault("no space left on device"));
                 }
             }
@@ -545,10 +533,6 @@ impl Disk for VirtualDisk {
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.start(token, DiskOp::Truncate { file, len });
-    }
-
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.start(token, DiskOp::PunchHoles { file, ranges });
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -317,14 +317,11 @@ impl World {
             for file in files {
                 let Some(index) = file.snapshot_index() else { continue };
                 let disk = &mut machine.disk;
-                let is_intact = match decode_root(&disk.contents()[&file]) {
-                    Some(root) => {
-                        let base = Base { index, ..Base::default() };
-                        checkpoints::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
-                            .is_ok()
-                    }
-                    None => journal::snapshot::verify_file(disk, CLUSTER, file, |_| {}).is_ok(),
-                };
+                let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
+                    let base = Base { index, ..Base::default() };
+                    checkpoints::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
+                        .is_ok()
+                });
                 low = low.max(if is_intact { index } else { low });
             }
         }

@@ -5,7 +5,7 @@
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
 use quorate_pipeline::checkpoints::CheckpointLimits;
-use quorate_realms::machine::{CHECKPOINT_LEVEL, FEATURE_LEVEL};
+use quorate_realms::machine::FEATURE_LEVEL;
 
 use crate::disk::DiskOptions;
 use crate::net::NetOptions;
@@ -175,13 +175,10 @@ impl SwarmConfig {
         SwarmConfig::random_base(rng).maybe_shrink_disks(&mut side_rng).randomize_checkpoints(&mut side_rng)
     }
 
-    /// Chooses the initial feature level and the checkpoint limits. Some worlds start below `CHECKPOINT_LEVEL` and reach it only
-    /// through an upgrade. In most worlds any state counts as large, so checkpoints are frequent and nodes load leaves lazily at
-    /// startup.
+    /// Chooses the feature level of the first build, and the checkpoint limits. In most worlds any state counts as large, so
+    /// checkpoints are frequent and nodes load leaves lazily at startup.
     fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(if self.upgrades { 0.5 } else { 0.1 }) {
-            self.feature_level = CHECKPOINT_LEVEL - 1;
-        } else if self.upgrades && rng.clone().next_u64().is_multiple_of(2) {
             self.feature_level = FEATURE_LEVEL - 1;
         }
         if rng.chance(0.75) {

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
@@ -170,9 +169,6 @@ impl Disk for VirtualPorts<'_> {
     }
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         Disk::truncate(self.disk, token, file, len);
-    }
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        Disk::punch_holes(self.disk, token, file, ranges);
     }
     fn remove(&mut self, token: u64, file: File) {
         Disk::remove(self.disk, token, file);

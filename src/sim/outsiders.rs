@@ -222,7 +222,7 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last: Index)
             epoch,
             is_leader: granted,
             base: Base { index: Index(last.0 + 1_000), epoch, ..Base::default() },
-            length: 10_000,
+            length: quorate_replica::DELTA_LENGTH,
             config: Membership::with_voters(1),
             config_index: Index(1),
         },

@@ -1,13 +1,8 @@
 //! The checks at the end of a run: the members have converged, and all responses were correct.
 
-use std::collections::BTreeMap;
-
-use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId};
 use quorate_checker::{CheckError, check_linearizable, check_revision_order};
 use quorate_journal::message::HardState;
-use quorate_journal::pages::Root;
-use quorate_journal::snapshot::{Trailer, VerifiedSnapshot};
 use quorate_journal::{self as journal, ExpectedOwner, Slot};
 use quorate_replica::Replica;
 
@@ -97,7 +92,6 @@ impl World {
         self.check_session_clients()?;
         self.check_callers()?;
         self.check_states()?;
-        self.check_snapshots()?;
         self.check_disks()
     }
 
@@ -108,35 +102,6 @@ impl World {
                 let index = process.core.apply.applied();
                 if let Some(digest) = process.core.apply.digest() {
                     self.oracles.check_digest(machine.id, index, digest)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Invariant 20: all intact snapshots of the same index have the same contents.
-    fn check_snapshots(&mut self) -> Result<(), String> {
-        let mut seen: BTreeMap<Index, (NodeId, Trailer)> = BTreeMap::new();
-        for machine in &mut self.machines {
-            let files: Vec<File> = machine.disk.contents().keys().copied().collect();
-            for file in files {
-                // Only snapshot files that verify are compared, which excludes unfinished ones. The comparison uses the trailers,
-                // whose hash covers the data but not the padding.
-                let Some(index) = file.snapshot_index() else { continue };
-                // Skip checkpoints, whose bytes differ from node to node. Their states were compared when they were made.
-                let has_root =
-                    |file| machine.disk.contents().get(&file).is_some_and(|image| Root::peek_len(image).is_some());
-                if has_root(File::Snapshot(index)) || has_root(File::AltSnapshot(index)) {
-                    continue;
-                }
-                let result = journal::snapshot::read_verified(&mut machine.disk, CLUSTER, index, |_| {});
-                let Ok(VerifiedSnapshot { trailer, .. }) = result else { continue };
-                let (other, other_trailer) = seen.entry(index).or_insert((machine.id, trailer));
-                if *other_trailer != trailer {
-                    let (other, node) = (*other, machine.id);
-                    return Err(format!(
-                        "20: snapshots at {index} of nodes {other} and {node} differ: {other_trailer:?}, {trailer:?}"
-                    ));
                 }
             }
         }

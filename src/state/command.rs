@@ -16,11 +16,8 @@ pub const PAYLOAD_MAX: usize = (2 << 20) - 128 - ENVELOPE_BYTES;
 #[error("a command has {0} bytes, and the limit is {PAYLOAD_MAX}")]
 pub struct CommandTooLarge(usize);
 
-/// The first feature level at which envelopes omit zero fields.
-const SHORT_FORMAT_LEVEL: u16 = 2;
-
 /// The high bits of the length field mark a short envelope and the optional fields that it contains. Origin and sequence are
-/// always present.
+/// always present. Releases 0.3.0 and 0.3.1 also wrote full envelopes without these bits, so `decode` accepts both formats.
 const FLAG_SHORT: u32 = 1 << 31;
 const FLAG_PRINCIPAL: u32 = 1 << 30;
 const FLAG_SESSION: u32 = 1 << 29;
@@ -91,26 +88,19 @@ impl RealmId {
     }
 }
 
-/// The maximum number of bytes that a command with this payload length takes in a batch.
-pub const fn size_of_command(payload_len: usize) -> usize {
-    ENVELOPE_BYTES + payload_len.next_multiple_of(16)
-}
-
 impl Envelope {
-    /// Appends one of the server's own commands in the format that every release reads. Use `Command::encode` if a client can
+    /// Appends one of the server's own commands. Use `Command::encode` if a client can
     /// make the payload larger than a key.
     pub fn write(&self, payload: &[u8], out: &mut Vec<u8>) {
-        Command::encode(*self, 0, out, |out| out.extend_from_slice(payload))
-            .expect("the server's own commands are small");
+        Command::encode(*self, out, |out| out.extend_from_slice(payload)).expect("the server's own commands are small");
     }
 
-    /// Appends only the envelope, for a log of feature level `level`. The caller appends the payload, then calls `finish`
+    /// Appends only the envelope. The caller appends the payload, then calls `finish`
     /// with the value returned here.
-    fn begin(&self, level: u16, out: &mut Vec<u8>) -> usize {
+    fn begin(&self, out: &mut Vec<u8>) -> usize {
         debug_assert!(out.len().is_multiple_of(16));
         let start = out.len();
-        let is_short = level >= SHORT_FORMAT_LEVEL;
-        let (mut header, mut end, mut flags) = ([0u8; ENVELOPE_BYTES], 8, if is_short { FLAG_SHORT } else { 0 });
+        let (mut header, mut end, mut flags) = ([0u8; ENVELOPE_BYTES], 8, FLAG_SHORT);
         for (bit, value) in [
             (FLAG_PRINCIPAL, u64::from(self.principal) | u64::from(self.rejected_replies) << 32),
             (FLAG_SESSION, self.session),
@@ -118,10 +108,10 @@ impl Envelope {
             (FLAG_SHORT, self.origin.0),
             (FLAG_SHORT, self.sequence),
         ] {
-            if !is_short || bit == FLAG_SHORT || value != 0 {
+            if bit == FLAG_SHORT || value != 0 {
                 header[end..end + 8].copy_from_slice(&value.to_le_bytes());
                 end += 8;
-                flags |= if is_short { bit } else { 0 };
+                flags |= bit;
             }
         }
         header[0..4].copy_from_slice(&flags.to_le_bytes());
@@ -176,16 +166,15 @@ impl Envelope {
 }
 
 impl<'a> Command<'a> {
-    /// Appends a command to `out`, for a log of feature level `level`. `write_payload` must only append to the vector. Fails and
-    /// leaves `out` unchanged if the payload exceeds `PAYLOAD_MAX`. All commands pass this check, so each one fits into a batch.
+    /// Appends a command to `out`. `write_payload` must only append to the vector. Fails and leaves `out` unchanged if the
+    /// payload exceeds `PAYLOAD_MAX`. All commands pass this check, so each one fits into a batch.
     #[inline]
     pub fn encode(
         envelope: Envelope,
-        level: u16,
         out: &mut Vec<u8>,
         write_payload: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), CommandTooLarge> {
-        let start = envelope.begin(level, out);
+        let start = envelope.begin(out);
         let payload_start = out.len();
         write_payload(out);
         let length = out.len() - payload_start;
@@ -217,7 +206,7 @@ impl<'a> Command<'a> {
 mod tests {
     use super::*;
 
-    /// Covers both formats and every combination of zero fields. The short format must never be larger.
+    /// Covers every combination of zero fields.
     #[test]
     fn commands_round_trip() {
         for fields in 0..16u64 {
@@ -233,33 +222,39 @@ mod tests {
                 origin: Origin(77),
                 sequence: 3,
             };
-            let mut lengths = [0; 2];
-            for (level, length) in [0, SHORT_FORMAT_LEVEL].into_iter().zip(&mut lengths) {
-                let mut out = Vec::new();
-                for payload in [&b"seventeen bytes!!"[..], b""] {
-                    let start = envelope.begin(level, &mut out);
-                    out.extend_from_slice(payload);
-                    Envelope::finish(&mut out, start);
-                }
-                let decoded: Vec<_> = Command::decode_all(&out).map(|c| (c.envelope, c.payload)).collect();
-                assert_eq!(decoded, [(envelope, &b"seventeen bytes!!"[..]), (envelope, b"")]);
-                assert!((0..out.len()).all(|len| Command::decode_all(&out[..len]).count() < 2));
-                *length = out.len();
-            }
-            assert_eq!(lengths[0], size_of_command(17) + size_of_command(0));
-            assert!(lengths[1] <= lengths[0] && (fields > 0 || lengths[1] == 48 + 32));
+            let mut out = Vec::new();
+            envelope.write(b"seventeen bytes!!", &mut out);
+            envelope.write(b"", &mut out);
+            let decoded: Vec<_> = Command::decode_all(&out).map(|c| (c.envelope, c.payload)).collect();
+            assert_eq!(decoded, [(envelope, &b"seventeen bytes!!"[..]), (envelope, b"")]);
+            assert!((0..out.len()).all(|len| Command::decode_all(&out[..len]).count() < 2));
+            assert!(out.len() <= 2 * ENVELOPE_BYTES + 32 && (fields > 0 || out.len() == 48 + 32));
         }
     }
 
     #[test]
+    fn a_full_envelope_is_decoded() {
+        let words: [u64; 8] = [0x0002_0401_0000_0001, 5, 0, 0, 77, 3, u64::from(b'x'), 0];
+        let bytes = words.map(u64::to_le_bytes).concat();
+        let Command { envelope, payload } = Command::decode(&mut &bytes[..]).unwrap();
+        let expected = Envelope {
+            realm: 1,
+            kind: 4,
+            feature: 2,
+            principal: 5,
+            origin: Origin(77),
+            sequence: 3,
+            ..Envelope::default()
+        };
+        assert_eq!((envelope, payload), (expected, &b"x"[..]));
+    }
+
+    #[test]
     fn length_past_the_end_is_rejected() {
-        for level in [0, SHORT_FORMAT_LEVEL] {
-            let mut out = Vec::new();
-            Envelope::default().begin(level, &mut out);
-            Envelope::finish(&mut out, 0);
-            out[0] = 200;
-            assert!(Command::decode(&mut &out[..]).is_none());
-            out[..4].copy_from_slice(&u32::MAX.to_le_bytes());
+        let mut out = Vec::new();
+        Envelope::default().write(b"", &mut out);
+        for flags in [200, FLAG_SHORT | 200, u32::MAX] {
+            out[..4].copy_from_slice(&flags.to_le_bytes());
             assert!(Command::decode(&mut &out[..]).is_none());
         }
     }

@@ -501,16 +501,6 @@ impl Loader {
         }
     }
 
-    /// The tables of the first realm, which hold the feature level; `None` until they are complete.
-    pub fn core_tables(&self) -> Option<Vec<(u8, u8, LoadedPart)>> {
-        let view = |(realm, table_number, part): &(u8, u8, LoadedPart)| match part {
-            LoadedPart::Table(table) if *realm == 0 => Some((0, *table_number, LoadedPart::Table(table.view()))),
-            _ => None,
-        };
-        let is_loaded = self.is_complete || self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0);
-        is_loaded.then(|| self.parts.iter().filter_map(view).collect())
-    }
-
     /// Returns the tables and histories, sorted by realm and table number.
     pub fn finish(self) -> Result<Vec<(u8, u8, LoadedPart)>, SnapshotError> {
         if self.is_complete { Ok(self.parts) } else { Err(SnapshotError::Truncated) }

@@ -136,11 +136,6 @@ impl Table {
         self.bytes
     }
 
-    /// Pages that writes had to copy because a frozen view shared them.
-    pub fn copied_pages(&self) -> u64 {
-        self.pool.copied_pages
-    }
-
     /// The total bytes that were replaced or evicted while a view shared them. The growth of this total since a view was taken
     /// bounds the memory that this view and all later views keep alive.
     pub fn superseded_bytes(&self) -> u64 {

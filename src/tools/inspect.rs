@@ -38,15 +38,18 @@ pub fn run(args: Args) -> Result<()> {
 /// damaged.
 fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: Index, out: &mut String) -> bool {
     let mut files = [File::Snapshot(index), File::AltSnapshot(index)].into_iter();
-    let Some((base, length, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok())
-    else {
+    let Some((base, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok()) else {
         return true;
     };
     let loaded = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
-    let verdict = loaded.as_ref().map_or_else(String::as_str, |_| "intact");
+    let verdict = loaded.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
     write_line(
         out,
-        format_args!("  the root of a checkpoint of {} extents, {length} bytes: {verdict}", root.extents.len()),
+        format_args!(
+            "  the root of a checkpoint of {} extents, {} bytes: {verdict}",
+            root.extents.len(),
+            root.total_bytes()
+        ),
     );
     loaded.is_ok()
 }

@@ -1,5 +1,5 @@
-//! Tests that this build opens the data directories of every release. `tests/old/VERSION.tar.gz` holds a small directory of one
-//! node.
+//! Tests that this build opens the data directories of every release since 0.3.0. `tests/old/VERSION.tar.gz` holds a small
+//! directory of one node.
 //!
 //! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test integration -- --ignored
 //! create_release_archive`. Then add the release and its commit to `tests/old/releases`.
@@ -92,7 +92,7 @@ fn unpack(version: &str) -> TempDir {
     tmp
 }
 
-/// Goal: this build opens the directory of any earlier release, and finds all data.
+/// Goal: this build opens the directory of any supported release, and finds all data.
 #[test]
 fn directories_of_all_releases_open() {
     let releases = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/old/releases")).unwrap();
@@ -111,6 +111,24 @@ fn directories_of_all_releases_open() {
     }
 }
 
+/// Release 0.3.1 copied a backup into the data directory when it restored it. This build must convert that file at startup, and
+/// must also restore it.
+#[test]
+fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
+    let tmp = unpack("0.3.1-restored");
+    let (old, new) = (tmp.path().join("data"), tmp.path().join("new"));
+    let mut files = std::fs::read_dir(&old).unwrap().map(|entry| entry.unwrap());
+    let backup = files.find(|file| file.file_name().to_string_lossy().starts_with("snapshot-")).unwrap().path();
+    run_ok(&mut quorate(&["snapshot", "restore", path_str(&backup), "--disk", "200M", "--data", path_str(&new)]));
+    for data in [&old, &old, &new, &new] {
+        let mut server = start(data, &[]);
+        check(&server);
+        server.client().put(b"new", b"written by this build").unwrap();
+        server.stop();
+    }
+    assert!(!backup.exists());
+}
+
 /// This build must open a directory on which release 0.3.0 panics at each start. Its log holds a put of `a`, and then an etcd
 /// role whose name has 33,000 bytes.
 #[test]
@@ -125,8 +143,8 @@ fn a_log_with_an_overlong_name_is_replayed() {
 /// Goal: holding the feature level keeps a rollback possible, and a hold below the current level is harmless.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
-    let (tmp, hold) = (unpack("0.2.1"), [("hold-feature-level", "2")]);
-    for (flags, level) in [(&hold[..], 2), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
+    let (tmp, hold) = (unpack("0.3.0"), [("hold-feature-level", "3")]);
+    for (flags, level) in [(&hold[..], 3), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
         let mut server = start(&tmp.path().join("data"), flags);
         // Write first, so that a wrong rise of the level would be visible below. A leader proposes a new level as early as
         // possible, so any such proposal precedes these writes.

@@ -48,7 +48,7 @@ impl SessionRef {
                 Caller::write(None, &mut payload);
                 Entry::DestroySession(id).write(&mut payload);
                 let write = write(RealmId::Catalog, catalog::ops::WRITE);
-                (WriteHeader { feature: catalog::LEVEL, ..write }, payload)
+                (write, payload)
             }
         }
     }

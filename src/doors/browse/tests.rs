@@ -2,7 +2,7 @@ use quorate_base::Nanos;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::ops::{Op as Entry, Verb, WRITE};
 use quorate_realms::catalog::permissions::Caller;
-use quorate_realms::catalog::{self, records};
+use quorate_realms::catalog::records;
 use quorate_realms::kv::ops::{self, AuthOp, Op, Put};
 use quorate_realms::tree::acl::{self, AuthIdSet};
 use quorate_realms::tree::jute::Write as _;
@@ -57,7 +57,7 @@ fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<
 #[test]
 fn pagination_visits_every_item_once() {
     let mut machine = Machine::new();
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &catalog::LEVEL.to_le_bytes());
+    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
     for index in 0..2 * ROWS_MAX + 50 {
         let key = if index == 7 { b"k/\xff\0".to_vec() } else { format!("k/{index:04}").into_bytes() };
         let put = Put { key, value: index.to_string().into(), ..Put::default() };
@@ -123,7 +123,7 @@ fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
 #[test]
 fn the_largest_holders_are_listed_first_and_can_be_ended() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &catalog::LEVEL.to_le_bytes());
+    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
     let mut open = || {
         let timeout = 9_000i32.to_be_bytes();
         let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
@@ -215,7 +215,7 @@ fn the_readable_history_of_a_key_is_paginated() {
 #[test]
 fn passwords_and_tokens_are_never_shown() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &catalog::LEVEL.to_le_bytes());
+    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
     let mut payload = vec![0];
     Caller::write(None, &mut payload);
     let token = records::Grant { name: "OF-A-TOKEN", ..Default::default() };
@@ -239,7 +239,7 @@ fn passwords_and_tokens_are_never_shown() {
 #[test]
 fn a_page_shortens_the_checks_of_an_instance() {
     let (mut machine, mut payload, output) = (Machine::new(), vec![0], "x".repeat(1000));
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &catalog::LEVEL.to_le_bytes());
+    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
     Caller::write(None, &mut payload);
     Entry::Node(Verb::Set, records::Node { name: "n", address: "10.0.0.1", ..Default::default() }).write(&mut payload);
     let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };

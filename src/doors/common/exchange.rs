@@ -25,7 +25,6 @@ pub struct AppliedState {
     pub is_auth_enabled: bool,
     pub auth_revision: u64,
     pub is_nearly_full: bool,
-    pub level: u16,
     /// The epoch, if this node is the leader.
     pub leader_epoch: Option<Epoch>,
 }
@@ -125,7 +124,6 @@ impl MoverChannels {
         (state.revision, state.compacted, state.bytes) = (kv.revision(), kv.compact_revision(), kv.quota_usage().0);
         (state.is_auth_enabled, state.auth_revision) = (kv.is_auth_enabled(), kv.auth_revision());
         ((state.keys, state.leases), state.is_nearly_full) = (kv.counts(), kv.is_nearly_full());
-        state.level = node.machine.core().level();
         drop(state);
         self.is_direct.store(move_state.phase == Phase::Following && !kv.is_auth_enabled(), Ordering::Relaxed);
         self.sample_interval.store(move_state.sample_interval, Ordering::Relaxed);

@@ -456,7 +456,7 @@ impl PendingRequests {
             sequence,
         };
         let start = self.commands.len();
-        if Command::encode(envelope, self.cluster_view.level, &mut self.commands, payload).is_err() {
+        if Command::encode(envelope, &mut self.commands, payload).is_err() {
             reject::write_too_large(envelope, &mut self.commands);
         }
         let bytes = (self.commands.len() - start) as u32;

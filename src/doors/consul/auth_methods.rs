@@ -1,7 +1,7 @@
 //! `/v1/acl/auth-method` and `/v1/acl/binding-rule`: the records that `login` evaluates.
 
 use quorate_base::checksum::hash128;
-use quorate_realms::catalog::acl::{AclKind, LOGIN_LEVEL};
+use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Grant, Id};
 use quorate_realms::catalog::topics::Topic;
@@ -50,18 +50,15 @@ pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
     ));
 }
 
-fn parse(request: &Request, context: &Context<'_>) -> Result<Map<String, Value>, ApiError> {
-    if context.cluster_view.level < LOGIN_LEVEL {
-        return Err(server_error("a member runs a release that does not support auth methods; upgrade all of them"));
-    }
+fn parse(request: &Request) -> Result<Map<String, Value>, ApiError> {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("an auth method or a binding rule may have {BODY_MAX} bytes")));
     }
     decode(&request.body)
 }
 
-pub fn put_method(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let object = parse(request, context)?;
+pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = parse(request)?;
     let text = |name| schema::text(&object, name).map_err(server_error);
     let path = String::from_utf8_lossy(request.key());
     let name = match text("Name")? {
@@ -119,8 +116,8 @@ fn respond_partly_deleted(_: &Request, applied: &ApplyResult<'_>, _: &mut Reply)
     )))
 }
 
-pub fn put_rule(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let mut object = parse(request, context)?;
+pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let mut object = parse(request)?;
     let (verb, id) = match String::from_utf8_lossy(request.key()) {
         path if path.is_empty() => (Verb::Cas, ops.new_id),
         path => {

@@ -91,6 +91,5 @@ mod unsupported;
 pub use config::{Config, ProcessHooks, VERSION};
 pub use door::Consul;
 pub use host::default_node_name;
-pub use quorate_realms::catalog::LEVEL;
 pub use server::{Args, LISTENER, Server, TLS_LISTENER};
 pub use session::Session;

@@ -1,11 +1,11 @@
 //! Catalog writes: the operations that a request appends to the log, and their result.
 
 use quorate_door::WriteHeader;
+use quorate_realms::catalog::ACL_NOT_FOUND;
 use quorate_realms::catalog::fields::FieldReader;
 use quorate_realms::catalog::ops::{self, CONDITION_FAILED, Op, REJECTED, RESULTS_DROPPED};
 use quorate_realms::catalog::permissions::Caller;
 use quorate_realms::catalog::records::Id;
-use quorate_realms::catalog::{ACL_NOT_FOUND, LEVEL};
 use quorate_realms::reply::{self, Status};
 use quorate_state::{PAYLOAD_MAX, RealmId};
 
@@ -160,5 +160,5 @@ pub fn respond_empty(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Re
 
 /// The envelope for a catalog command of this kind.
 pub fn catalog_write(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::Catalog, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
+    WriteHeader { realm: RealmId::Catalog, kind, feature: 0, principal: 0, session: 0, request: 0 }
 }

@@ -26,7 +26,7 @@ use quorate_realms::catalog::ops::{Op, WRITE};
 use quorate_realms::catalog::owners::owners;
 use quorate_realms::catalog::records::{Check, Id, Node};
 use quorate_realms::catalog::topics::Topic;
-use quorate_realms::catalog::{LEVEL, QUERY_STATE, State};
+use quorate_realms::catalog::{QUERY_STATE, State};
 use quorate_state::RealmId;
 
 use self::plan::ProbePlan;
@@ -135,7 +135,7 @@ impl Maintainer {
             sessions.with_door_context(|cx| {
                 let cluster_view = cx.cluster_view();
                 let is_serving = cluster_view.leader.is_some() && is_member(cluster_view, cluster_view.node_id);
-                if is_serving && cluster_view.level >= LEVEL {
+                if is_serving {
                     self.is_polling = true;
                     self.completed_at_read = self.completed;
                     cx.read(RealmId::Catalog, Consistency::Local, TOKEN_MAINTAINER, |out| out.push(QUERY_STATE));

@@ -21,9 +21,6 @@ pub const CLIENT_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 }
 pub const METRICS_LISTENER: Listener = Listener { door: DOOR_ID, index: 2 };
 pub const METRICS_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 3 };
 
-/// The feature level that this door needs. Below it, some members could not apply its commands.
-pub const LEVEL: u16 = 2;
-
 /// The etcd release that this door imitates.
 pub const VERSION: &str = "3.7.3";
 

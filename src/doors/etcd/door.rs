@@ -12,7 +12,6 @@ use quorate_realms::kv::ops::reply_flag;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-use crate::config::LEVEL;
 use crate::realm::{TOKEN_IGNORED, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce};
 use crate::services::status;
 use crate::state::edge::Etcd;
@@ -45,7 +44,7 @@ impl Door for Etcd {
             self.metrics.limits.connections_rejected.add(1);
             cx.close("too many connections from this address");
         }
-        Session::new(remote_addr.ip(), cx.now, identity, listener)
+        Session::new(remote_addr.ip(), identity, listener)
     }
 
     fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
@@ -94,7 +93,7 @@ impl Door for Etcd {
             self.epoch = cx.cluster_view().epoch;
             self.metrics.leader_changes.add(1);
         }
-        if cx.cluster_view().level >= LEVEL && !std::mem::replace(&mut self.has_announced, true) {
+        if cx.cluster_view().leader.is_some() && !std::mem::replace(&mut self.has_announced, true) {
             announce(cx, &self.config);
             self.config.storage_policy.into_iter().for_each(|policy| status::propose_storage_policy(cx, policy));
         }

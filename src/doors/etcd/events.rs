@@ -8,7 +8,6 @@ use quorate_wire::server::Event;
 use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};
 use crate::codec::methods::RequestHeaders;
-use crate::config::LEVEL;
 use crate::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API};
 use crate::respond::output_capacity;
 use crate::services::watch::TOKEN_WATCH_MASK;
@@ -18,21 +17,12 @@ use crate::state::recipe::OrphanedKey;
 use crate::state::session::{Connection, Session};
 use crate::state::v2_waiters::V2Waiters;
 
-/// How long a new connection waits for the cluster to reach this door's feature level, and how often it checks.
-const LEVEL_TIMEOUT: Nanos = Nanos(5_000_000_000);
-const LEVEL_POLL: Nanos = Nanos(20_000_000);
 /// Calls that require a leader fail after this long without one.
 const NO_LEADER_TIMEOUT: Nanos = Nanos(3_000_000_000);
 
 impl Session {
     pub fn on_bytes(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         if self.conn.is_none() {
-            // Wait until the cluster has reached this door's feature level. A new cluster gets there quickly. A rolling upgrade
-            // can take long, so the wait has a time limit.
-            if cx.cluster_view().level < LEVEL && cx.now.since(self.connected_at) < LEVEL_TIMEOUT {
-                cx.set_alarm(cx.now.plus(LEVEL_POLL));
-                return Consumed { bytes: 0, stop: StopReason::SessionBusy };
-            }
             let prefix_len = bytes.len().min(3);
             let is_grpc = bytes[..prefix_len] == PREFACE[..prefix_len];
             if is_grpc && prefix_len < 3 {

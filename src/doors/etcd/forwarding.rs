@@ -4,7 +4,7 @@
 use quorate_base::Index;
 use quorate_door::exchange::{RelayResult, ToEdge, ToMover};
 use quorate_door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHeader};
-use quorate_realms::kv::move_state::{self, ForwardedRequest, MOVE, QUERY};
+use quorate_realms::kv::move_state::{ForwardedRequest, MOVE, QUERY};
 use quorate_realms::kv::ops::{self, INTERNAL_USER};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
@@ -42,8 +42,7 @@ impl Etcd {
                     }
                 }
                 Some(ToEdge::Write { id, payload }) => sessions.with_door_context(|cx| {
-                    let write = WriteHeader { feature: move_state::MOVE_LEVEL, ..kv_command(MOVE) };
-                    cx.write(&write, TOKEN_MOVER | u64::from(id), |out| out.extend_from_slice(&payload));
+                    cx.write(&kv_command(MOVE), TOKEN_MOVER | u64::from(id), |out| out.extend_from_slice(&payload));
                     cx.spend(payload.len());
                 }),
                 Some(ToEdge::ReadView { id }) => sessions.with_door_context(|cx| {

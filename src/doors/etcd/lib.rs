@@ -43,9 +43,7 @@ pub use codec::grpc::Rejection;
 pub use codec::records::member_id;
 pub use codec::write::encode_command;
 pub use codec::{methods, schema};
-pub use config::{
-    CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, Config, LEVEL, METRICS_LISTENER, METRICS_PLAIN_LISTENER, VERSION,
-};
+pub use config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, Config, METRICS_LISTENER, METRICS_PLAIN_LISTENER, VERSION};
 pub use jwt::{Jwt, JwtError, JwtOptions};
 pub use passwords::{MetricsCallback, PasswordWorker};
 pub use server::{Args, HistoryRetention, InvalidRetention, Server};

@@ -11,7 +11,6 @@ use crate::codec::grpc::{
     self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
 };
 use crate::codec::methods::{Method, RequestHeaders};
-use crate::config::LEVEL;
 use crate::jwt::{self, Claims};
 use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
 use crate::services::auth::decode_user;
@@ -79,13 +78,8 @@ impl Session {
         if conn.is_grpc_call(stream) {
             conn.metrics.on_call_start(method);
         }
-        let rejection = if cx.cluster_view().level < LEVEL && !method.is_local() {
-            Some(rpc_error(code::UNAVAILABLE, "etcdserver: the cluster has not agreed on this release yet"))
-        } else {
-            (request.requires_leader && !cx.is_serving).then_some(NO_LEADER)
-        };
-        if let Some(rejection) = rejection {
-            return self.reject(cx, stream, &rejection);
+        if request.requires_leader && !cx.is_serving {
+            return self.reject(cx, stream, &NO_LEADER);
         }
         if let Some(op) = lookup {
             self.conn().needs_permit |= !cx.can_admit();

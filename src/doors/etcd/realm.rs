@@ -11,7 +11,7 @@ use quorate_state::RealmId;
 
 use crate::codec::grpc::{Rejection, code, rpc_error};
 use crate::codec::write;
-use crate::config::{Config, LEVEL};
+use crate::config::Config;
 
 /// Token bit: the outcome of the write is ignored.
 pub(crate) const TOKEN_IGNORED: u64 = 1 << 32;
@@ -121,7 +121,7 @@ pub fn announce(cx: &mut Cx<'_>, config: &Config) {
     cx.write(&write, 0, |out| Announcement { node, text: text.as_bytes() }.write(out));
 }
 
-/// Returns the header for a `kv` command that requires this door's feature level.
+/// Returns the header for a `kv` command without a user.
 pub fn kv_command(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::Kv, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
+    WriteHeader { realm: RealmId::Kv, kind, feature: 0, principal: 0, session: 0, request: 0 }
 }

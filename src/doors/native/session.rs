@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use quorate_base::Nanos;
 use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
 use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
-use quorate_realms::kv;
 use quorate_realms::kv::ops::{self, GuardedPut, Record};
 use quorate_realms::reply::{self, Reply, Status};
 use quorate_state::RealmId;
@@ -192,9 +191,9 @@ impl Session {
             request: if self.session_id == 0 { 0 } else { request },
         };
         let token = token(purpose::REPLY, request);
-        match GuardedPut::from_write(archive).filter(|_| cx.cluster_view().level >= kv::LEVEL) {
+        match GuardedPut::from_write(archive) {
             Some(guarded) => {
-                let update = WriteHeader { kind: ops::UPDATE, feature: kv::LEVEL, ..write };
+                let update = WriteHeader { kind: ops::UPDATE, ..write };
                 cx.write(&update, token, |payload| guarded.write(payload))
             }
             None => cx.write(&write, token, |payload| payload.extend_from_slice(body)),

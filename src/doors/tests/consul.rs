@@ -53,16 +53,16 @@ pub fn world() -> World {
 pub fn world_with(config: quorate_doors::consul::Config) -> World {
     let mut world =
         World::with_configs(RequestLimits::default(), Machine::new(), 1, 0, etcd::Config::default(), config);
-    world.send_to_edge(EdgeOut::ClusterView(single_node_view(quorate_realms::catalog::acl::LOGIN_LEVEL).into()));
+    world.send_to_edge(EdgeOut::ClusterView(single_node_view().into()));
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world
 }
 
-/// The view of a single-node cluster at this feature level.
-fn single_node_view(level: u16) -> ClusterView {
+/// The view of a single-node cluster.
+fn single_node_view() -> ClusterView {
     let member = Member { node: NodeId(1), is_voter: true, address: "127.0.0.1:7400".into() };
-    ClusterView { level, node_id: NodeId(1), leader: Some(NodeId(1)), members: vec![member], ..ClusterView::default() }
+    ClusterView { node_id: NodeId(1), leader: Some(NodeId(1)), members: vec![member], ..ClusterView::default() }
 }
 
 pub fn connect(world: &mut World, slot: u32) -> ConnId {
@@ -252,24 +252,6 @@ fn a_transaction_is_atomic() {
     );
     let (status, body, _) = run(&mut world, r#"[{"KV":{"Verb":"get","Key":"a"}}]"#);
     assert!(status == 200 && body.contains(r#""Value":"eA==""#) && body.contains("KnownLeader"), "{body}");
-}
-
-#[test]
-fn a_request_waits_until_all_members_support_the_catalog() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
-    world.send_to_edge(EdgeOut::ClusterView(single_node_view(0).into()));
-    world.run_until_idle();
-    world.send_bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");
-    assert_eq!(receive(&mut world, conn), "");
-    world.send_to_edge(EdgeOut::ClusterView(single_node_view(quorate_doors::consul::LEVEL).into()));
-    world.now.0 += SECOND;
-    assert_eq!(parse(&receive(&mut world, conn)).1, "true");
-    world.send_to_edge(EdgeOut::ClusterView(single_node_view(0).into()));
-    world.run_until_idle();
-    world.send_bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");
-    world.now.0 += 7 * SECOND;
-    assert!(parse(&receive(&mut world, conn)).1.ends_with("upgrade all of them"));
 }
 
 #[test]

@@ -30,9 +30,7 @@ fn world() -> World {
 pub(super) fn world_with_config(config: quorate_doors::etcd::Config) -> World {
     let mut world =
         World::with_etcd_config(MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(), Machine::new(), 1, 0, config);
-    world.send_to_edge(EdgeOut::ClusterView(
-        ClusterView { level: quorate_doors::etcd::LEVEL, ..ClusterView::default() }.into(),
-    ));
+    world.send_to_edge(EdgeOut::ClusterView(ClusterView::default().into()));
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world

@@ -2,7 +2,6 @@
 
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::machine::LIMITS_LEVEL;
-use quorate_realms::tree::SASL_LEVEL;
 use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::{code, kind};
 use quorate_realms::tree::read::{Query, internal_op};
@@ -82,8 +81,7 @@ impl Session {
     }
 
     fn open_or_resume(&mut self, door: &mut Zk, cx: &mut Cx<'_>, id: u64, password: Password) {
-        let has_local_sessions =
-            door.config.local_sessions != LocalSessionMode::Off && cx.cluster_view().level >= SASL_LEVEL;
+        let has_local_sessions = door.config.local_sessions != LocalSessionMode::Off;
         if id == 0 {
             self.has_secret = door.passwords.has_secret();
             if has_local_sessions {

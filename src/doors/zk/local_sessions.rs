@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::{Nanos, NodeId};
 use quorate_door::{Consistency, Cx, WriteHeader};
-use quorate_realms::tree::SASL_LEVEL;
 use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, kind, op};
 use quorate_realms::tree::read::{Query, internal_op};
@@ -154,7 +153,7 @@ impl Session {
         let write = WriteHeader {
             realm: RealmId::Tree,
             kind: kind::UPGRADE_SESSION,
-            feature: SASL_LEVEL,
+            feature: 0,
             principal: 0,
             session: self.id,
             request: 0,

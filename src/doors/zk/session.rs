@@ -15,7 +15,6 @@ use quorate_realms::tree::acl::{AuthIdSet, AuthIds, Scheme};
 use quorate_realms::tree::jute::DecodeError;
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_realms::tree::read::{Query, internal_op};
-use quorate_realms::tree::{self, SASL_LEVEL};
 use quorate_state::RealmId;
 
 use super::classify::{RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path};
@@ -230,8 +229,7 @@ impl Session {
             is_scan: false,
         };
         let ready = |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
-        let has_keeper = cx.cluster_view().level >= tree::keeper::LEVEL;
-        let flags = keeper::feature_flags_response(header.opcode, record).filter(|_| has_keeper && door.config.keeper);
+        let flags = keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
         let state = match classify(header.opcode, record, self.ids()) {
             _ if !is_authenticated => {
                 door.log_denial(
@@ -247,7 +245,6 @@ impl Session {
                 self.is_keeper = true;
                 RequestState::Ready { err: code::OK, body: flags.unwrap_or_default(), close_after: false }
             }
-            Ok(_) if !has_keeper && tree::keeper::is_used_by(header.opcode, record) => ready(code::UNIMPLEMENTED, true),
             Ok(RequestKind::TooManyWatches) => ready(code::BAD_ARGUMENTS, false),
             Ok(RequestKind::Realm) if header.opcode == op::CLOSE_SESSION && self.scope == Scope::Local => {
                 door.stats.local_sessions.close(self.id);
@@ -278,8 +275,6 @@ impl Session {
                     ready(code::AUTH_FAILED, true)
                 }
             },
-            // Below this feature level, some members do not understand SASL ids.
-            Ok(RequestKind::Sasl) if cx.cluster_view().level < SASL_LEVEL => RequestState::Disconnect,
             Ok(RequestKind::Sasl) => {
                 let (err, body) = self.on_sasl(door, cx, record);
                 RequestState::Ready { err, body, close_after: err != code::OK }

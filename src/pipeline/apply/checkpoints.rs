@@ -1,7 +1,6 @@
 //! Starts checkpoints, and runs a bounded amount of checkpoint, transfer and paging work in each turn of the apply stage.
 
 use quorate_base::Nanos;
-use quorate_realms::machine::CHECKPOINT_LEVEL;
 
 use super::Apply;
 use crate::checkpoints::{CheckpointConfig, Checkpointer};
@@ -12,10 +11,6 @@ impl Apply {
     pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
         self.checkpointer = Checkpointer::new(&config);
         self.checkpoint_config = config;
-    }
-
-    pub(super) fn uses_checkpoints(&self) -> bool {
-        self.machine.core().level() >= CHECKPOINT_LEVEL
     }
 
     /// Whether committed batches that were in the log at startup have yet to be applied.
@@ -32,8 +27,7 @@ impl Apply {
     /// When the next checkpoint may begin.
     fn checkpoint_begins_at(&self) -> Nanos {
         let begin_time = self.checkpointer.next_start_time(self.applied);
-        let is_free = || self.is_serving() && self.snapshot_writer.is_none() && !self.transfers.is_receiving();
-        let can_begin = || is_free() && self.uses_checkpoints() && !self.defers_checkpoints();
+        let can_begin = || self.is_serving() && !self.transfers.is_receiving() && !self.defers_checkpoints();
         if begin_time < Nanos::MAX && self.is_between_batches() && can_begin() { begin_time } else { Nanos::MAX }
     }
 

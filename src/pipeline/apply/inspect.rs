@@ -35,8 +35,8 @@ impl Apply {
             self.applied,
             self.queue.len(),
             self.stateless,
-            self.loader.as_ref().map(|loading| loading.base().index),
-            self.snapshot_writer.as_ref().map(|saving| saving.base().index).or(self.checkpointer.active_index()),
+            self.loader.as_ref().map(|loader| loader.base.index),
+            self.checkpointer.active_index(),
             self.halted
         )
     }

@@ -10,7 +10,7 @@ use quorate_state::{Command, PrefetchSet};
 
 use super::Apply;
 use crate::checkpoints::{LeafRepairer, Pager, Waiter};
-use crate::message::{ApplyOut, ReadItem, Reads};
+use crate::message::{ApplyError, ApplyOut, ReadItem, Reads};
 
 /// Prefetching for queued batches stops after this many batches without a leaf miss.
 const PREFETCH_IDLE_BATCHES: u64 = 32;
@@ -297,9 +297,11 @@ impl Apply {
             .corrupt_before(cutoff)
             .any(|position| pager.has_waiter_for(position) || parked.contains_key(&position))
         {
-            let reason = "a page that a client needs is damaged, and no peer has supplied it";
-            self.checkpoint_config.reader.iter().for_each(|reader| reader.restart(reason));
-            self.halt(format!("{reason}; start the node again"));
+            self.checkpoint_config
+                .reader
+                .iter()
+                .for_each(|reader| reader.restart(&ApplyError::DamagedLeaf.to_string()));
+            self.halt(ApplyError::DamagedLeaf);
         }
         deadline
     }

@@ -75,7 +75,9 @@ impl Apply {
         if !old_views.is_empty() {
             let revoked = Arc::new(RevokedViews::new(old_views));
             // Skip edges whose channel is nearly full. The next check sends them the revoked views.
-            for (edge, _) in self.channels.edges.iter_mut().filter(|(edge, _)| edge.free_slots() > 4) {
+            for (edge, _) in
+                self.channels.edges.iter_mut().filter(|(edge, _)| edge.free_slots() > super::RESERVED_SLOTS)
+            {
                 edge.send(EdgeOut::Revoked(revoked.clone()));
             }
         }

@@ -10,8 +10,11 @@ use quorate_realms::tree::read::Query;
 use quorate_realms::{Progress, QueryBudget, core};
 use quorate_state::RealmId;
 
+use quorate_journal::pages::Root;
+
 use super::*;
 use crate::channel::channel;
+use crate::checkpoints::LoadError;
 use crate::message::ReadItem;
 
 struct Harness {
@@ -331,33 +334,11 @@ fn output_for_order_requests_another_turn() {
     let mut harness = Harness::new();
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
     let base = Base { index: Index(5), ..Base::default() };
-    harness.order.0.send(ApplyIn::Load { base, length: 3 << 20, root: None, is_local: false });
-    assert!(harness.apply.turn(Nanos(0)).has_more_work, "it wants the first piece");
-    assert!(matches!(harness.order.1.try_recv(), Some(ApplyOut::Store(_))));
+    let root = Root { index: base.index, extent_bytes: 4096, extents: Vec::new(), manifest: Vec::new() };
+    harness.order.0.send(ApplyIn::Load { base, root: root.into(), is_local: false });
+    assert!(harness.apply.turn(Nanos(0)).has_more_work);
+    assert!(matches!(harness.order.1.try_recv(), Some(ApplyOut::LoadFailed { error: LoadError::Damaged(_), .. })));
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
-}
-
-/// Regression: the first writes after a snapshot began copied thousands of pages in one turn, which took several milliseconds.
-#[test]
-fn a_turn_that_copies_snapshot_pages_applies_fewer_commands() {
-    let mut harness = Harness::new();
-    let run_turn = |harness: &mut Harness| {
-        harness.apply.turn(Nanos(0));
-        while harness.order.1.try_recv().is_some() {}
-        harness.take_edge_messages().len()
-    };
-    for round in 0..30 {
-        harness.put((0..1000).map(|key| round * 1000 + key));
-        while run_turn(&mut harness) > 0 {}
-    }
-    let put_scattered = |harness: &mut Harness| harness.put((0..2000).map(|key| key * 15));
-    put_scattered(&mut harness);
-    assert_eq!(run_turn(&mut harness), COMMANDS_PER_TURN);
-    while run_turn(&mut harness) > 0 {}
-    harness.seal(1, BatchBuilder::default(), flag::SNAPSHOT, Nanos(0));
-    put_scattered(&mut harness);
-    let first_turn_count = run_turn(&mut harness);
-    assert!((100..COMMANDS_PER_TURN / 2).contains(&first_turn_count), "{first_turn_count} commands");
 }
 
 /// Regression: a write of 600 puts in an exactly-once session took several turns, and only the client's node kept the whole
@@ -461,30 +442,28 @@ fn no_write_waits_for_a_long_listing() {
 
 /// Regression: a node that was killed every 30 seconds replayed the same gigabytes of log at each startup.
 #[test]
-fn a_long_replay_ends_with_a_snapshot() {
-    for (threshold, expects_snapshot) in [(10_000, true), (1 << 20, false)] {
+fn a_long_replay_ends_with_a_checkpoint() {
+    for (threshold, expected) in [(10_000, Some(Index(2))), (1 << 20, None)] {
         let mut harness = Harness::new();
         harness.apply.set_replay_target(Index(2), threshold);
         (0..2).for_each(|index| harness.put(index * 100..index * 100 + 100));
-        assert!(harness.apply.snapshot_writer.is_none());
         harness.apply.turn(Nanos(1));
-        assert_eq!((harness.apply.applied(), harness.apply.snapshot_writer.is_some()), (Index(2), expects_snapshot));
+        assert_eq!((harness.apply.applied(), harness.apply.checkpointer.active_index()), (Index(2), expected));
     }
 }
 
 #[test]
-fn snapshot_is_deferred_until_replay_ends() {
+fn a_checkpoint_is_deferred_until_replay_ends() {
     let mut harness = Harness::new();
-    harness.apply.set_replay_target(Index(3), 0);
+    harness.apply.set_replay_target(Index(3), u64::MAX);
+    harness.apply.set_min_read_index(Index(3));
     harness.seal(1, BatchBuilder::default(), flag::SNAPSHOT, Nanos(0));
     (0..2).for_each(|index| harness.put(index * 1000..index * 1000 + 1000));
-    harness.apply.turn(Nanos(1));
-    assert!(harness.apply.applied() < Index(3) && harness.apply.snapshot_writer.is_some());
-    assert_eq!(harness.apply.next_save_time(), Nanos::MAX);
     while harness.apply.applied() < Index(3) {
+        assert_eq!(harness.apply.checkpointer.active_index(), None);
         harness.apply.turn(Nanos(1));
     }
-    assert!(harness.apply.next_save_time() < Nanos::MAX);
+    assert_eq!(harness.apply.checkpointer.active_index(), Some(Index(3)));
 }
 
 #[test]

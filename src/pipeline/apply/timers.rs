@@ -44,7 +44,7 @@ impl Apply {
             return if next == Nanos::MAX { next } else { time.plus(next.since(ticks)).max(self.tick_at) };
         }
         let limit = TIMER_COMMANDS_MAX - self.pending_timer_commands.min(TIMER_COMMANDS_MAX);
-        if limit == 0 || self.channels.order.0.free_slots() < 4 {
+        if limit == 0 || self.channels.order.0.free_slots() < super::RESERVED_SLOTS {
             return self.tick_at;
         }
         let mut commands = Vec::new();

@@ -41,8 +41,14 @@ impl Transfers {
 
     /// Cancels the current attempt and schedules `next`, if given.
     pub fn restart_receive(&mut self, next: Option<(u32, Base)>) {
-        (self.receiver, self.pending_base) = (None, next.map(|(_, base)| base));
+        self.receiver = None;
+        self.pending_base = next.map(|(_, base)| base);
         self.attempt = next.map_or(self.attempt, |(attempt, _)| attempt);
+    }
+
+    pub fn on_state_loaded(&mut self) {
+        self.has_dropped_state = false;
+        self.needs_full_state = false;
     }
 
     pub fn on_written(&mut self, index: Index) {
@@ -113,7 +119,8 @@ impl Apply {
             .checkpoints
             .failed_deltas
             .add(matches!(error, CorruptionError::Malformed(_)).into());
-        (self.transfers.receiver, self.transfers.needs_full_state) = (None, true);
+        self.transfers.receiver = None;
+        self.transfers.needs_full_state = true;
         self.report_receive_event(ReceiveEvent::Failed);
     }
 

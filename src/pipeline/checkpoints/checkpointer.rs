@@ -30,7 +30,7 @@ pub struct Checkpointer {
     is_memory_low: bool,
     dirty_bytes: u64,
     active: Option<ActiveCheckpoint>,
-    /// The index of the newest checkpoint or snapshot, and when it began or was loaded.
+    /// The index of the newest checkpoint, and when it began or was loaded.
     newest_index: Index,
     newest_started_at: Nanos,
     /// Bytes of batches applied since `newest_started_at`.
@@ -102,7 +102,7 @@ impl Checkpointer {
         self.active.as_ref().map(|active| active.base.index)
     }
 
-    /// Records that a snapshot at `index` is on disk, so that no checkpoint root overwrites its file.
+    /// Records that a checkpoint at `index` is on disk, so that no other root overwrites its file.
     pub fn on_snapshot(&mut self, index: Index) {
         self.newest_index = self.newest_index.max(index);
     }
@@ -110,9 +110,12 @@ impl Checkpointer {
     /// Resets the checkpointer after the state has been replaced. Returns the index of the abandoned checkpoint, if any.
     pub fn on_loaded(&mut self, now: Nanos, checkpoint: Option<(CheckpointIndex, Arc<Root>)>) -> Option<Index> {
         let (checkpoint_index, root) = checkpoint.unzip();
-        (self.checkpoint_index, self.root) =
-            (checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes)), root);
-        (self.newest_started_at, self.log_bytes, self.log_bytes_at_sample, self.log_bytes_at_merge) = (now, 0, 0, 0);
+        self.checkpoint_index = checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes));
+        self.root = root;
+        self.newest_started_at = now;
+        self.log_bytes = 0;
+        self.log_bytes_at_sample = 0;
+        self.log_bytes_at_merge = 0;
         let abandoned = self.active.take().map(|active| active.base.index);
         self.publish_metrics();
         abandoned
@@ -121,7 +124,8 @@ impl Checkpointer {
     /// Requests a checkpoint, unless one with an index greater than `above` has already begun.
     pub fn request(&mut self, above: Index) {
         if self.newest_index.max(self.active_index().unwrap_or_default()) <= above {
-            (self.is_requested, self.not_before) = (true, Nanos(0));
+            self.is_requested = true;
+            self.not_before = Nanos(0);
         }
     }
 
@@ -234,7 +238,10 @@ impl Checkpointer {
             in_flight: 0,
             phase,
         });
-        (self.is_requested, self.newest_started_at, self.log_bytes, self.log_bytes_at_sample) = (false, now, 0, 0);
+        self.is_requested = false;
+        self.newest_started_at = now;
+        self.log_bytes = 0;
+        self.log_bytes_at_sample = 0;
         self.log_bytes_at_merge = 0;
         self.update_dirty_stats(machine);
     }
@@ -335,16 +342,18 @@ impl Checkpointer {
         };
         writer.commit(&mut self.checkpoint_index);
         self.config.leaf_reader(&root).inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));
-        (self.root, self.log_bytes_at_merge, self.newest_index) =
-            (Some(root.clone()), self.log_bytes, self.newest_index.max(base.index));
+        self.root = Some(root.clone());
+        self.log_bytes_at_merge = self.log_bytes;
+        self.newest_index = self.newest_index.max(base.index);
         self.has_failed = false;
         self.counters().completed.add(1);
         self.config.volume.checkpoint_times.record(now.since(self.newest_started_at));
         if self.checkpoint_index.damaged_count() > 0 && !self.is_requested {
-            (self.is_requested, self.not_before) = (true, self.retry_at(now));
+            self.is_requested = true;
+            self.not_before = self.retry_at(now);
         }
         self.publish_metrics();
-        Some(ApplyOut::Snapshot { base, length: root.total_bytes(), root: Some(root) })
+        Some(ApplyOut::Snapshot { base, root })
     }
 
     /// Abandons the active checkpoint, if any, and schedules a retry. Returns the message for the order stage.
@@ -352,7 +361,9 @@ impl Checkpointer {
         let ActiveCheckpoint { base, writer, .. } = self.active.take()?;
         writer.abandon(&mut self.checkpoint_index);
         self.counters().abandoned.add(1);
-        (self.is_requested, self.not_before, self.has_failed) = (true, self.retry_at(now), true);
+        self.is_requested = true;
+        self.not_before = self.retry_at(now);
+        self.has_failed = true;
         self.publish_metrics();
         Some(ApplyOut::SnapshotFailed { index: base.index })
     }

@@ -5,8 +5,11 @@ use std::sync::Arc;
 use quorate_base::ports::{DiskFault, File};
 use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
+use quorate_realms::InconsistentState;
 use quorate_realms::machine::Machine;
-use quorate_state::checkpoint::{CheckpointIndex, CheckpointOpener, LeafMode, LeafReader, OpenedCheckpoint, ReadTask};
+use quorate_state::checkpoint::{
+    CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint, ReadTask,
+};
 use quorate_state::snapshot::LoadedPart;
 
 use super::RequestIds;
@@ -26,8 +29,13 @@ pub struct CheckpointLoader {
     leaf_reader: Option<Arc<dyn LeafReader>>,
 }
 
-fn describe_error(base: Base, error: &dyn std::fmt::Display) -> String {
-    format!("the snapshot at {} cannot be loaded: {error}", base.index)
+/// Why a checkpoint cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Damaged(#[from] CorruptionError),
+    #[error(transparent)]
+    Inconsistent(#[from] InconsistentState),
 }
 
 impl CheckpointLoader {
@@ -38,15 +46,10 @@ impl CheckpointLoader {
         root: Arc<Root>,
         leaf_mode: LeafMode,
         leaf_reader: Option<Arc<dyn LeafReader>>,
-    ) -> Result<CheckpointLoader, String> {
+    ) -> Result<CheckpointLoader, LoadError> {
         let extents = root.extents.iter().map(|extent| extent.number);
         let opener = CheckpointOpener::new(&root.manifest, root.extent_bytes, extents, leaf_mode);
-        Ok(CheckpointLoader {
-            base,
-            opener: opener.map_err(|error| describe_error(base, &error))?,
-            reads: ReadScheduler::new(root),
-            leaf_reader,
-        })
+        Ok(CheckpointLoader { base, opener: opener?, reads: ReadScheduler::new(root), leaf_reader })
     }
 
     /// The next read to start, if any.
@@ -54,23 +57,25 @@ impl CheckpointLoader {
         self.reads.next_read(&mut self.opener, request_ids)
     }
 
-    pub fn on_read(&mut self, request_id: u64, bytes: &[u8]) -> Result<(), String> {
-        self.reads.on_read(&mut self.opener, request_id, bytes).map_err(|error| describe_error(self.base, &error))
+    pub fn on_read(&mut self, request_id: u64, bytes: &[u8]) -> Result<(), LoadError> {
+        Ok(self.reads.on_read(&mut self.opener, request_id, bytes)?)
     }
 
     /// Runs one step of building the tables. Returns false if there was nothing to do.
-    pub fn step(&mut self) -> Result<bool, String> {
-        let result = self.opener.has_work().then(|| self.opener.step()).transpose();
-        Ok(result.map_err(|error| describe_error(self.base, &error))?.is_some())
+    pub fn step(&mut self) -> Result<bool, LoadError> {
+        let has_work = self.opener.has_work();
+        if has_work {
+            self.opener.step()?;
+        }
+        Ok(has_work)
     }
 
     pub fn is_ready(&self) -> bool {
         self.opener.is_ready()
     }
 
-    pub fn finish(self) -> Result<LoadedCheckpoint, String> {
-        let OpenedCheckpoint { mut parts, checkpoint: checkpoint_index } =
-            self.opener.finish().map_err(|error| describe_error(self.base, &error))?;
+    pub fn finish(self) -> Result<LoadedCheckpoint, LoadError> {
+        let OpenedCheckpoint { mut parts, checkpoint: checkpoint_index } = self.opener.finish()?;
         // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
         for (realm, part_index, part) in &mut parts {
             if let (LoadedPart::Table(table), Some(leaf_reader)) = (part, &self.leaf_reader)
@@ -80,7 +85,7 @@ impl CheckpointLoader {
             }
         }
         let mut machine = Machine::new();
-        machine.install(parts).map_err(|error| describe_error(self.base, &error))?;
+        machine.install(parts)?;
         Ok(LoadedCheckpoint { machine, checkpoint_index, root: self.reads.root })
     }
 }
@@ -90,13 +95,13 @@ pub fn load(
     base: Base,
     root: &Root,
     mut read: impl FnMut(File, u64, &mut [u8]) -> Result<(), DiskFault>,
-) -> Result<Machine, String> {
+) -> Result<Machine, LoadError> {
     let mut loader = CheckpointLoader::new(base, Arc::new(root.clone()), LeafMode::Load, None)?;
     loop {
         while let Some(request) = loader.opener.next_read() {
             let mut try_read =
                 || loader.opener.on_read(&request, &read_blocking(root, (request.offset, request.len), &mut read));
-            try_read().or_else(|_| try_read()).map_err(|error| describe_error(base, &error))?;
+            try_read().or_else(|_| try_read())?;
         }
         if !loader.step()? {
             return Ok(loader.finish()?.machine);

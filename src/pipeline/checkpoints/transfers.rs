@@ -96,10 +96,6 @@ impl CheckpointReceiver {
         self.delta.push(part);
     }
 
-    pub fn queued_parts(&self) -> usize {
-        self.delta.queued_parts()
-    }
-
     pub fn on_written(&mut self, index: Index) {
         self.in_flight = self.in_flight.saturating_sub(usize::from(index == self.base.index));
     }
@@ -129,8 +125,8 @@ impl CheckpointReceiver {
                 Some(ReceiveEvent::Store(StoreIn::WriteExtent { index: self.base.index, number, block }))
             }
             ReceiveStep::Done { manifest, extents } => {
-                (self.is_done, self.pending_root) =
-                    (true, Some(StoreIn::CheckpointRoot { base: self.base, extents, manifest }));
+                self.is_done = true;
+                self.pending_root = Some(StoreIn::CheckpointRoot { base: self.base, extents, manifest });
                 None
             }
         })

@@ -370,7 +370,8 @@ impl Connections {
         if connection.sending_bytes == 0
             && let Some(buffer) = connection.link.next_chunk()
         {
-            (connection.sending_bytes, connection.send_started_at) = (buffer.len(), self.now);
+            connection.sending_bytes = buffer.len();
+            connection.send_started_at = self.now;
             // With TLS, count the bytes a second time, because TLS holds an encrypted copy.
             connection.sending_capacity = buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
             self.sends_in_flight += 1;

@@ -183,10 +183,9 @@ fn connection_pauses_without_permits_and_resumes() {
     fixture.receive(0, &burst);
     fixture.receive(1, &frame(RequestKind::Write, 77, &put(b"y")));
     fixture.turn();
-    assert_eq!(fixture.take_proposals().unwrap().count, 2);
-    assert_eq!(fixture.net.paused.get(&0), Some(&true));
-    let bytes = 2 * quorate_state::command::size_of_command(put(b"x").len());
-    assert_eq!(fixture.gauges(), (2, 2, bytes as u64, 0, 2));
+    let proposals = fixture.take_proposals().unwrap();
+    assert_eq!((proposals.count, fixture.net.paused.get(&0)), (2, Some(&true)));
+    assert_eq!(fixture.gauges(), (2, 2, proposals.commands.len() as u64, 0, 2));
     fixture.turn();
     assert!(fixture.take_proposals().is_none(), "nothing enters without a permit");
     // Two permits are released. Both go to the longest-waiting connection, which then queues behind the other.

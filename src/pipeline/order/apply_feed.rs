@@ -14,6 +14,8 @@ const FETCHES_MAX: usize = 8;
 /// Apply's queue holds at most this multiple of the read-ahead limit. The log cache holds at most the same amount of further
 /// batches.
 const QUEUE_LIMIT_FACTOR: usize = 2;
+/// Slots of the channel to apply that batches leave free, so that reads and other messages need not overflow.
+const RESERVED_SLOTS: usize = 8;
 
 /// The position of the apply stage in the log. Apply receives batches in order and without gaps, and none while it loads a
 /// snapshot. The read-ahead is bounded.
@@ -72,7 +74,8 @@ impl ApplyFeed {
     /// Resumes the feed after apply has loaded a snapshot. If apply replaced its state, it dropped its queued batches, so they
     /// are sent again. If it kept its own state, it still has them.
     pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
-        (self.loading, self.applied) = (false, applied);
+        self.loading = false;
+        self.applied = applied;
         if is_replaced {
             self.last_sent = applied;
         }
@@ -119,7 +122,7 @@ impl Order {
         let (feed, log) = (&mut self.apply_feed, self.replica.log());
         let commit = self.replica.commit();
         feed.at_limit = false;
-        while feed.last_sent < commit && !feed.loading && self.channels.apply.0.free_slots() > 8 {
+        while feed.last_sent < commit && !feed.loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {
             if log.bytes_between(feed.applied, feed.last_sent) >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes {
                 feed.at_limit = true;
                 break;

@@ -54,11 +54,8 @@ impl Order {
         }
         // A full log needs a snapshot, unless one exists at the last index. Another snapshot of the same state would not free any
         // space.
-        let needs_space = self.disk_space.is_log_full() && self.snapshots.file(self.replica.last_index()).is_none();
-        let needs_snapshot = !self.uses_checkpoints() && self.snapshots.is_due(&self.limits)
-            || needs_space
-            || self.disk_space.is_exhausted()
-            || self.replica.is_snapshot_requested();
+        let needs_space = self.disk_space.is_log_full() && self.snapshots.root(self.replica.last_index()).is_none();
+        let needs_snapshot = needs_space || self.disk_space.is_exhausted() || self.replica.is_snapshot_requested();
         if needs_snapshot
             && self.snapshots.can_request(now)
             // When the log is full, wait for in-flight batches to commit, because one of them may already request a snapshot.
@@ -75,7 +72,7 @@ impl Order {
             // rejections, and deletions that shrink the next snapshot.
             let includes_commands = self.disk_space.is_log_full() && self.rejects_writes() && !self.queue.is_empty();
             let body = if includes_commands {
-                self.queue.replace_with_rejections(self.level.current());
+                self.queue.replace_with_rejections();
                 self.next_body(FULL_LOG_BATCH_BYTES)
             } else {
                 BatchBuilder::default()
@@ -86,7 +83,7 @@ impl Order {
     }
 
     fn next_body(&mut self, max_bytes: usize) -> BatchBuilder {
-        self.queue.take_body(max_bytes, self.rejects_writes().then_some(self.level.current()))
+        self.queue.take_body(max_bytes, self.rejects_writes())
     }
 
     /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait.

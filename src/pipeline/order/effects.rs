@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
 use quorate_journal::message::StoreIn;
 use quorate_observe::SharedHistogram;
-use quorate_replica::{DELTA_LENGTH, Effect, Msg};
+use quorate_replica::{Effect, Msg};
 
 use crate::message::{AdminResponse, ApplyIn, EdgeOut};
 use crate::order::digests::DigestVerdict;
@@ -55,14 +55,9 @@ impl Order {
         effects.extend(self.replica.poll_effects());
         for effect in effects.drain(..) {
             match effect {
-                Effect::Send { to, msg: Msg::SnapshotOffer { epoch, is_leader, base, config, config_index, .. } } => {
-                    // Without a file there is nothing to offer yet; the follower is probed again.
-                    if let Some((length, root)) = self.snapshots.file(base.index) {
-                        let length = if root.is_some() { DELTA_LENGTH } else { length };
-                        self.outbox
-                            .push((to, Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }));
-                    }
-                }
+                // Without a checkpoint there is nothing to offer yet; the follower is probed again.
+                Effect::Send { msg: Msg::SnapshotOffer { base, .. }, .. }
+                    if self.snapshots.root(base.index).is_none() => {}
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
                 Effect::Store(request) => {
                     if let StoreIn::Append { batch, .. } = &request {
@@ -81,13 +76,12 @@ impl Order {
                 Effect::ReadFailed { id } => self.reads.on_failed(id),
                 Effect::ReceiveDelta(base) => self.begin_receiving(base),
                 Effect::DeltaPart(bytes) => self.channels.apply.0.send_or_queue(ApplyIn::DeltaPart(bytes)),
-                Effect::LoadSnapshot { base, length } => {
-                    let root = self.transfers.sealed_root.take();
-                    let length = root.as_ref().map_or(length, |root| root.total_bytes());
+                Effect::LoadSnapshot(base) => {
+                    let root = self.transfers.sealed_root.take().expect("the store reports a root before its seal");
                     self.end_receiving(base.index);
-                    self.snapshots.add(base.index, length, root.clone());
+                    self.snapshots.add(root.clone());
                     self.apply_feed.set_loading(true);
-                    self.channels.apply.0.send_or_queue(ApplyIn::Load { base, length, root, is_local: false });
+                    self.channels.apply.0.send_or_queue(ApplyIn::Load { base, root, is_local: false });
                 }
                 Effect::Rebased { base, obsolete } => self.snapshots.on_rebased(base, obsolete),
                 Effect::RemoveSnapshot(index) => {
@@ -124,6 +118,7 @@ impl Order {
         self.queue.clear();
         self.snapshots.end_request();
         self.level.begin_epoch();
+        self.raise_level(now); // A new cluster must reach `OLDEST_LEVEL` before the first command of a client.
         self.next_check_at = now;
         self.timings.on_leader_change();
         self.channels.apply.0.send_or_queue(ApplyIn::Leading(Some(epoch)));
@@ -162,7 +157,7 @@ impl Order {
             self.notify_edges(|| EdgeOut::ClusterView(cluster_view.clone()));
             self.channels.apply.0.send_or_queue(ApplyIn::ClusterView(cluster_view));
         }
-        self.disk_space.set_single_node(self.uses_checkpoints() && self.replica.config().members().len() == 1);
+        self.disk_space.set_single_node(self.replica.config().members().len() == 1);
         self.replica.set_capacity(self.disk_space.capacity());
         if now >= self.next_check_at {
             self.next_check_at = now.plus(Nanos::from_millis(10));
@@ -176,8 +171,7 @@ impl Order {
         self.warn_of_slow_disk(now);
         self.forward_damage_reports();
         self.raise_level(now);
-        if self.uses_checkpoints()
-            && self.snapshots.is_due(&self.limits)
+        if self.snapshots.is_due(&self.limits)
             && let Some(above) = self.snapshots.request_checkpoint_once()
         {
             self.channels.apply.0.send_or_queue(ApplyIn::Checkpoint { above });
@@ -256,7 +250,7 @@ impl Order {
         }
     }
 
-    fn halt_on_damage(&mut self, reason: String) {
+    pub(super) fn halt_on_damage(&mut self, reason: String) {
         self.is_data_damaged |= self.halt_reason.is_none();
         self.halt(reason);
     }

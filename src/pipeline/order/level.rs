@@ -3,7 +3,7 @@
 
 use quorate_base::Nanos;
 use quorate_realms::core;
-use quorate_realms::machine::CHECKPOINT_LEVEL;
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_state::{Envelope, RealmId};
 
 use super::Order;
@@ -11,30 +11,31 @@ use super::Order;
 /// The feature level. A leader proposes each level at most once in its epoch, and only after the previous one is applied.
 #[derive(Debug)]
 pub struct FeatureLevel {
-    current: u16,
+    /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and at the beginning of the log.
+    applied: u16,
     proposed: u16,
 }
 
 impl FeatureLevel {
-    pub const INITIAL: FeatureLevel = FeatureLevel { current: 1, proposed: 1 };
+    pub const INITIAL: FeatureLevel = FeatureLevel { applied: 1, proposed: 1 };
 
     pub fn current(&self) -> u16 {
-        self.current
+        self.applied.max(OLDEST_LEVEL)
     }
 
     pub fn on_applied(&mut self, level: u16) {
-        self.current = level;
+        self.applied = level;
     }
 
     /// Allows the next level to be proposed again, because an earlier epoch's proposal may have been lost.
     pub fn begin_epoch(&mut self) {
-        self.proposed = self.current;
+        self.proposed = self.applied;
     }
 
-    /// Returns the command that raises the level by one, if that level is allowed and not yet proposed.
-    fn propose_next(&mut self, is_allowed: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
-        let next = self.current + 1;
-        if self.proposed >= next || !is_allowed(next) {
+    /// Returns the command that raises the level, if all members support the next level and it is not yet proposed.
+    fn propose_next(&mut self, all_support: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
+        let next = (self.applied + 1).max(OLDEST_LEVEL);
+        if self.proposed >= next || next > OLDEST_LEVEL && !all_support(next) {
             return None;
         }
         self.proposed = next;
@@ -51,15 +52,11 @@ impl FeatureLevel {
 }
 
 impl Order {
-    /// Whether the feature level enables checkpoints, which each node schedules independently.
-    pub(super) fn uses_checkpoints(&self) -> bool {
-        self.level.current() >= CHECKPOINT_LEVEL
-    }
-
     pub(super) fn raise_level(&mut self, now: Nanos) {
         self.replica.feature_level = self.level.current();
-        let is_allowed = |next| self.replica.leader_epoch().is_some() && self.replica.all_support_level(next);
-        if let Some(command) = self.level.propose_next(is_allowed) {
+        if self.replica.leader_epoch().is_some()
+            && let Some(command) = self.level.propose_next(|next| self.replica.all_support_level(next))
+        {
             self.queue.push_internal(now, 1, command);
         }
     }

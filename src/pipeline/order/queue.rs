@@ -129,7 +129,7 @@ impl ProposalQueue {
             let mut command = Vec::new();
             // Reject a single command that is too large. A follower of release 0.3.0 forwards commands without checking their
             // size.
-            if Command::encode(envelope, 0, &mut command, |out| out.extend_from_slice(payload)).is_err() {
+            if Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload)).is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
             self.proposals.push_back(Proposal { first_sequence, count: 1, commands: Arc::new(command), ..proposal });
@@ -156,17 +156,17 @@ impl ProposalQueue {
 
     /// Replaces the commands that add data with small rejections, so that many writers cannot delay a deletion when the log is
     /// full.
-    pub fn replace_with_rejections(&mut self, level: u16) {
+    pub fn replace_with_rejections(&mut self) {
         for proposal in &mut self.proposals {
-            if let Some(rejections) = reject::reject_growing_commands(&proposal.commands, level) {
+            if let Some(rejections) = reject::reject_growing_commands(&proposal.commands) {
                 proposal.commands = Arc::new(rejections);
             }
         }
     }
 
-    /// Dequeues the body of the next batch, which is up to `max_bytes` or a single larger proposal. If `rejection_level` is set,
-    /// commands that add data are replaced with rejections of that feature level.
-    pub fn take_body(&mut self, max_bytes: usize, rejection_level: Option<u16>) -> BatchBuilder {
+    /// Dequeues the body of the next batch, which is up to `max_bytes` or a single larger proposal. With `rejects_writes`,
+    /// commands that add data are replaced with rejections.
+    pub fn take_body(&mut self, max_bytes: usize, rejects_writes: bool) -> BatchBuilder {
         let mut bytes = 0;
         let fits = |proposal: &&Proposal| {
             bytes += proposal.commands.len();
@@ -176,8 +176,7 @@ impl ProposalQueue {
         let size = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + size);
         for proposal in self.proposals.drain(..count) {
-            let rejections =
-                rejection_level.and_then(|level| reject::reject_growing_commands(&proposal.commands, level));
+            let rejections = rejects_writes.then(|| reject::reject_growing_commands(&proposal.commands)).flatten();
             body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
         }
         body
@@ -209,7 +208,8 @@ pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) ->
                 rest = previous_rest;
                 break;
             }
-            (taken_bytes, count) = (length, count + 1);
+            taken_bytes = length;
+            count = count + 1;
         }
         let commands = Arc::new(start[..taken_bytes].to_vec());
         proposals.push(Proposal { origin, first_sequence: next_sequence, count, commands, arrived_at });
@@ -264,7 +264,7 @@ mod tests {
     }
 
     fn drain(queue: &mut ProposalQueue) -> u32 {
-        std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_body(512 << 10, None).count())).sum()
+        std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_body(512 << 10, false).count())).sum()
     }
 
     /// The leader expires up to 128 znodes at a time. Each command holds a path, so together they can exceed the size of a batch.

@@ -19,7 +19,7 @@ pub(super) struct Shutdown {
 
 impl Order {
     pub fn stop(&mut self, now: Nanos) {
-        let is_large = self.uses_checkpoints() && self.disk_space.state_size() > self.limits.shutdown_checkpoint_bytes;
+        let is_large = self.disk_space.state_size() > self.limits.shutdown_checkpoint_bytes;
         let checkpoint_target = Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {

@@ -1,4 +1,4 @@
-//! Tracks this node's snapshots, when the next snapshot is due, and how much log is retained below them.
+//! Tracks this node's checkpoints, which the replica calls snapshots: when the next one is due, and how much log is retained below them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,18 +8,16 @@ use quorate_journal::message::Base;
 use quorate_journal::pages::Root;
 
 use super::OrderLimits;
-use crate::snapshot_files::SnapshotInfo;
 
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
 
 #[derive(Debug)]
 pub struct SnapshotTracker {
-    /// The sealed snapshots by index, as (length, root). A checkpoint has a root, and its length is the size of the whole
-    /// checkpoint.
-    files: BTreeMap<Index, (u64, Option<Arc<Root>>)>,
-    /// Snapshots that the state can be loaded from at startup. The last element is tried first.
-    load_candidates: Vec<SnapshotInfo>,
+    /// The roots of the sealed checkpoints, by index.
+    roots: BTreeMap<Index, Arc<Root>>,
+    /// Checkpoints that the state can be loaded from at startup. The last element is tried first.
+    load_candidates: Vec<(Base, Arc<Root>)>,
     /// The cumulative bytes of log, as counted by the store stage.
     log_bytes: u64,
     /// The index of each recent snapshot, and the value of `log_bytes` at that index.
@@ -35,11 +33,11 @@ pub struct SnapshotTracker {
 }
 
 impl SnapshotTracker {
-    /// `files` lists the loadable snapshots, oldest first. `log_bytes` is the size of the log above its base.
-    pub fn new(files: Vec<SnapshotInfo>, log_bytes: u64) -> SnapshotTracker {
+    /// `checkpoints` lists the loadable checkpoints, oldest first. `log_bytes` is the size of the log above its base.
+    pub fn new(checkpoints: Vec<(Base, Arc<Root>)>, log_bytes: u64) -> SnapshotTracker {
         SnapshotTracker {
-            files: files.iter().map(|(base, length, root)| (base.index, (*length, root.clone()))).collect(),
-            load_candidates: files,
+            roots: checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect(),
+            load_candidates: checkpoints,
             log_bytes,
             log_positions: VecDeque::new(),
             is_requested: false,
@@ -49,21 +47,21 @@ impl SnapshotTracker {
         }
     }
 
-    pub fn add(&mut self, index: Index, length: u64, root: Option<Arc<Root>>) {
-        self.files.insert(index, (length, root));
+    pub fn add(&mut self, root: Arc<Root>) {
+        self.roots.insert(root.index, root);
     }
 
     pub fn remove(&mut self, index: Index) {
-        self.files.remove(&index);
+        self.roots.remove(&index);
     }
 
-    pub fn file(&self, index: Index) -> Option<(u64, Option<Arc<Root>>)> {
-        self.files.get(&index).cloned()
+    pub fn root(&self, index: Index) -> Option<Arc<Root>> {
+        self.roots.get(&index).cloned()
     }
 
     /// The index of the newest snapshot, or 0 if there is none.
     pub fn newest(&self) -> Index {
-        self.files.last_key_value().map_or(Index(0), |(index, _)| *index)
+        self.roots.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
     pub fn is_requested(&self) -> bool {
@@ -87,7 +85,7 @@ impl SnapshotTracker {
         self.not_before = until;
     }
 
-    pub fn next_to_load(&mut self) -> Option<SnapshotInfo> {
+    pub fn next_to_load(&mut self) -> Option<(Base, Arc<Root>)> {
         self.load_candidates.pop()
     }
 
@@ -101,7 +99,7 @@ impl SnapshotTracker {
         self.log_bytes = self.log_bytes.max(log_bytes);
     }
 
-    /// Records the start of a snapshot or checkpoint at `index`. During replay, `bytes_above` bytes of log may already follow it.
+    /// Records the start of a checkpoint at `index`. During replay, `bytes_above` bytes of log may already follow it.
     pub fn on_started(&mut self, index: Index, bytes_above: u64) {
         self.is_checkpoint_requested = false;
         if self.log_positions.back().is_none_or(|(last, _)| *last < index) {
@@ -117,7 +115,7 @@ impl SnapshotTracker {
 
     /// Whether the log has grown enough since the last snapshot, so that another one adds only a fifth to what the disk writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
-        let last_size = self.files.last_key_value().map_or(0, |(_, (length, _))| *length);
+        let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
         let threshold = limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }

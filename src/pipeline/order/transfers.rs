@@ -22,20 +22,10 @@ pub(super) struct Transfers {
 }
 
 impl Order {
-    /// Handles a peer's request for part of a snapshot file, or its notice that it is still loading. Transfers survive leader
-    /// changes.
-    pub(super) fn on_snapshot_request(&mut self, now: Nanos, from: NodeId, index: Index, offset: u64) {
-        self.replica.on_fetch_progress(now, from, index);
-        if let Some((length, None)) = self.snapshots.file(index).filter(|(length, _)| offset < *length) {
-            let (request_id, len) = (u64::from(from.0), PART_BYTES.min((length - offset) as usize));
-            self.channels.store.0.send_or_queue(StoreIn::SnapshotRead { request_id, index, offset, len });
-        }
-    }
-
-    /// Handles a peer's request for part of a checkpoint delta.
+    /// Handles a peer's request for part of a checkpoint delta. Transfers survive leader changes.
     pub(super) fn on_delta_request(&mut self, now: Nanos, from: NodeId, (index, since): (Index, Index), offset: u64) {
         self.replica.on_fetch_progress(now, from, index);
-        if let Some((_, Some(root))) = self.snapshots.file(index) {
+        if let Some(root) = self.snapshots.root(index) {
             self.channels.apply.0.send_or_queue(ApplyIn::SendDeltaPart {
                 to: from,
                 root,
@@ -46,7 +36,8 @@ impl Order {
     }
 
     pub(super) fn begin_receiving(&mut self, base: Base) {
-        (self.transfers.attempt, self.transfers.receiving) = (self.transfers.attempt + 1, Some(base.index));
+        self.transfers.attempt = self.transfers.attempt + 1;
+        self.transfers.receiving = Some(base.index);
         self.channels.apply.0.send_or_queue(ApplyIn::ReceiveDelta(Some((self.transfers.attempt, base))));
     }
 
@@ -74,20 +65,14 @@ impl Order {
         self.execute_effects(now);
     }
 
-    /// Called when the store stage has sealed a snapshot file or a checkpoint root, or has failed to.
+    /// Called when the store stage has sealed a checkpoint root, or has failed to.
     pub(super) fn on_sealed(&mut self, now: Nanos, index: Index, verified: bool) {
         let is_fetched = self.replica.on_fetched_snapshot(now, index, verified);
         self.execute_effects(now);
-        // The apply stage needs the result for its own snapshots. It also gets every failure, which may come from its conversion
-        // of a fetched snapshot.
+        let root = self.transfers.sealed_root.take();
         if !is_fetched || !verified {
-            self.channels.apply.0.send_or_queue(ApplyIn::SnapshotSealed {
-                index,
-                verified,
-                root: self.transfers.sealed_root.clone(),
-            });
+            self.channels.apply.0.send_or_queue(ApplyIn::SnapshotSealed { index, root });
         }
-        self.transfers.sealed_root = None;
     }
 
     pub(super) fn on_root_written(&mut self, root: Arc<Root>) {

@@ -206,7 +206,8 @@ impl Peers {
         };
         link.state = LinkState::Up(conn);
         link.outbox.clear();
-        (link.in_flight, link.has_sent_address) = (true, self.address.is_some());
+        link.in_flight = true;
+        link.has_sent_address = self.address.is_some();
         let mut buffer = std::mem::take(&mut link.spare_buffer);
         buffer.clear();
         hello.encode(&mut buffer);

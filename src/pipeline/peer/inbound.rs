@@ -76,7 +76,8 @@ impl Peers {
                 let Some((mut hello, key)) = self.read_hello(inbound, input)? else { return Ok(()) };
                 hello.address = hello.address.map(|announced| members::effective_address(announced, inbound.address));
                 self.admit(&hello, key)?;
-                (inbound.sender, inbound.key) = (Some(hello.from), key);
+                inbound.sender = Some(hello.from);
+                inbound.key = key;
                 hello.from
             }
         };

@@ -52,12 +52,14 @@ impl KeyLookups {
 impl Peers {
     /// Sets the peer addresses whose nodes may confirm the keys of members.
     pub fn set_trusted_peers(&mut self, addresses: Vec<String>) {
-        (self.lookups.trusted_peers, self.lookups.is_join_only) = (addresses, false);
+        self.lookups.trusted_peers = addresses;
+        self.lookups.is_join_only = false;
     }
 
     /// Like `set_trusted_peers`, but only until this node has joined. Later, the addresses may belong to removed members.
     pub fn set_join_peers(&mut self, addresses: Vec<String>) {
-        (self.lookups.trusted_peers, self.lookups.is_join_only) = (addresses, true);
+        self.lookups.trusted_peers = addresses;
+        self.lookups.is_join_only = true;
     }
 
     /// Dials these members and the trusted peers.
@@ -90,7 +92,8 @@ impl Peers {
         let mut lookup = self.lookups.pending.swap_remove(index);
         let keep_open = match event {
             NetEvent::Dialled { conn, identity, .. } => {
-                (lookup.conn, lookup.output) = (Some(*conn), PeerQuery::Members.encode());
+                lookup.conn = Some(*conn);
+                lookup.output = PeerQuery::Members.encode();
                 identity.as_deref().is_none_or(|identity| self.is_valid_responder(identity, &lookup))
             }
             NetEvent::Bytes { bytes, .. } => {

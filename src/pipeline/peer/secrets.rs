@@ -18,15 +18,24 @@ pub struct Secrets {
     pub is_optional: bool,
 }
 
+/// Why a file of secrets is invalid. The text follows the name of the file.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum SecretsError {
+    #[error("is empty")]
+    Empty,
+    #[error("has a line of {0} bytes, but the minimum is {SECRET_LEN_MIN}")]
+    TooShort(usize),
+}
+
 impl Secrets {
     /// `text` contains one secret per line.
-    pub fn new(text: &[u8], is_optional: bool) -> Result<Secrets, String> {
+    pub fn new(text: &[u8], is_optional: bool) -> Result<Secrets, SecretsError> {
         let keys = Arc::new(Mutex::new(parse(text)?));
         Ok(Secrets { keys, is_optional })
     }
 
     /// Replaces the secrets. Returns how many there are.
-    pub fn replace(&self, text: &[u8]) -> Result<usize, String> {
+    pub fn replace(&self, text: &[u8]) -> Result<usize, SecretsError> {
         let secrets = parse(text)?;
         let count = secrets.len();
         *self.keys.lock().expect("the lock is not poisoned") = secrets;
@@ -70,14 +79,12 @@ fn compute_mac(secret: &hmac::Key, purpose: &[u8], parts: &[&[u8]]) -> Nonce {
     context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-fn parse(text: &[u8]) -> Result<Arc<[hmac::Key]>, String> {
+fn parse(text: &[u8]) -> Result<Arc<[hmac::Key]>, SecretsError> {
     let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let lines: Vec<&[u8]> = lines.collect();
     match lines.iter().find(|line| line.len() < SECRET_LEN_MIN) {
-        _ if lines.is_empty() => Err("is empty".into()),
-        Some(short_line) => {
-            Err(format!("has a line of {} bytes, but the minimum is {SECRET_LEN_MIN}", short_line.len()))
-        }
+        _ if lines.is_empty() => Err(SecretsError::Empty),
+        Some(short_line) => Err(SecretsError::TooShort(short_line.len())),
         None => Ok(lines.iter().map(|line| hmac::Key::new(hmac::HMAC_SHA256, line)).collect()),
     }
 }

@@ -71,7 +71,8 @@ impl Harness {
 
     pub fn append(&mut self, epoch: u64, bytes: usize) -> Batch {
         let batch = batch(self.next_index, self.chain, epoch, bytes);
-        (self.next_index, self.chain) = (self.next_index.next(), batch.chain());
+        self.next_index = self.next_index.next();
+        self.chain = batch.chain();
         self.tx.send(StoreIn::Append { epoch: Epoch(epoch), batch: batch.clone() });
         batch
     }

@@ -1,14 +1,11 @@
 //! Tracks the store's in-flight disk operations. A token consists of a slot (low 32 bits) and that slot's generation (high 32
 //! bits), so a stale completion matches no operation.
 
-use std::ops::Range;
-
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
 use quorate_journal::Write;
 
-use super::pages;
-use super::snapshots::Step;
+use super::{pages, roots};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
@@ -24,8 +21,8 @@ pub enum Op {
     Repair(Index),
     CreateSegment,
     Fetch(u64),
-    /// An operation on a snapshot file, as (snapshot index, attempt id, step).
-    Snapshot(Index, u32, Step),
+    /// An operation on a root file of the checkpoint at this index.
+    Root(Index, roots::Step),
     Pages(pages::Step),
 }
 
@@ -87,11 +84,6 @@ impl DiskOps {
     pub fn truncate(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
         let token = self.allocate_token(op);
         disk.truncate(token, file, len);
-    }
-
-    pub fn punch_holes(&mut self, op: Op, file: File, ranges: Vec<Range<u64>>, disk: &mut impl Disk) {
-        let token = self.allocate_token(op);
-        disk.punch_holes(token, file, ranges);
     }
 
     pub fn remove(&mut self, op: Op, file: File, disk: &mut impl Disk) {

@@ -5,7 +5,6 @@
 
 mod pacer;
 mod reads;
-mod release;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -15,12 +14,11 @@ use quorate_base::ports::{Disk, DiskFault, File};
 use quorate_base::{Block, Index, Nanos, checksum};
 use quorate_journal::message::{Base, StoreIn, StoreOut};
 use quorate_journal::pages::{Extent, Root, locate, slots_per_file};
-use quorate_journal::snapshot;
 pub use reads::Scrubber;
 use reads::StreamRead;
 
 use super::ops::Op;
-use super::{Store, snapshots};
+use super::{Store, roots};
 use crate::snapshot_files::PageFiles;
 
 /// The maximum number of extents being written or verified at once. A log write may have to wait for all of them.
@@ -36,8 +34,6 @@ pub enum Step {
     /// Reads one part of a `StreamRead`, given as (request id, part).
     Read(u64, usize),
     Scrub(Extent),
-    /// Returns the free slots of a page file to the file system.
-    Release,
 }
 
 #[derive(Default)]
@@ -54,15 +50,11 @@ pub(super) struct Pages {
     roots: BTreeMap<File, Arc<Root>>,
     /// All roots that the state, a read view or a transfer to a peer may still use. Their files may already be removed.
     live_roots: Vec<Weak<Root>>,
-    /// Snapshot files that may be roots but were not read at startup.
+    /// Files that may be roots but were not read at startup.
     unread_files: Vec<File>,
     /// The number of slots at startup. None of them is reused while `unread_files` is non-empty, because an unread root may list
     /// them and may be readable at the next startup.
     initial_slot_count: u32,
-    /// A snapshot fetch has begun since the last checkpoint, so slots that become free are released to the file system.
-    has_fetched: bool,
-    /// No extent is written while a release is in flight, because the release could erase it.
-    releases_in_flight: usize,
     /// The checkpoint on which the state in memory builds.
     current_root: Option<Arc<Root>>,
     attempt: Option<Attempt>,
@@ -127,16 +119,11 @@ impl Pages {
         self.attempt.iter_mut().for_each(|attempt| attempt.pacer.log_free_bytes += bytes);
     }
 
-    /// Forgets a snapshot file that has been removed or is being replaced.
+    /// Forgets a root file that has been removed.
     fn on_removed(&mut self, file: File) {
         self.unread_files.retain(|other| *other != file);
         self.roots.remove(&file);
         self.refresh_free_slots();
-    }
-
-    /// Cancels the checkpoint at `index` if its extents are being written, and returns true in that case.
-    fn cancel(&mut self, index: Index) -> bool {
-        self.attempt.take_if(|attempt| attempt.index == index).is_some()
     }
 
     /// The free slots, in descending order.
@@ -161,46 +148,34 @@ impl Pages {
 }
 
 impl Store {
-    /// Handles a request for a snapshot or root file, or returns the request if it must wait.
-    pub(super) fn accept_snapshot(&mut self, message: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
-        match message {
-            StoreIn::SnapshotChunk { index, offset: 0, .. }
-                if self.snapshots.prepare_write(index, &mut self.ops, disk) =>
-            {
-                self.pages.on_removed(self.snapshots.unused_name(index));
-                self.pages.has_fetched = true;
-                self.release_free_slots(disk);
-            }
-            StoreIn::SnapshotDiscard { index } if self.pages.cancel(index) => {
-                self.outbox.push_back(StoreOut::SnapshotSealed { index, verified: false });
-            }
-            _ => {}
+    /// Cancels the checkpoint at `index` if it is being written, and removes its newest root file.
+    pub(super) fn discard_checkpoint(&mut self, index: Index, disk: &mut impl Disk) {
+        if self.pages.attempt.take_if(|attempt| attempt.index == index).is_some() {
+            self.outbox.push_back(StoreOut::SnapshotSealed { index, verified: false });
         }
-        self.snapshots.accept(message, &mut self.ops, disk)
+        self.root_files.discard(index, &mut self.ops, disk);
     }
 
-    /// An operation on a snapshot file has completed.
-    pub(super) fn on_snapshot(
+    /// Handles a completed operation on a root file.
+    pub(super) fn on_root_step(
         &mut self,
-        op: (Index, u32, snapshots::Step),
+        index: Index,
+        step: roots::Step,
         result: Result<Option<Block>, DiskFault>,
         disk: &mut impl Disk,
     ) {
-        // A root that could not be removed keeps its slots, because the next startup will find it.
-        if let (snapshots::Step::Remove(file), Ok(_)) = (op.2, &result) {
-            self.on_snapshot_removed(file, disk);
+        match (step, &result) {
+            // A root that could not be removed keeps its slots, because the next startup will find it.
+            (roots::Step::Remove(file), Ok(_)) => self.pages.on_removed(file),
+            // Forget the file now, because a file that was never created will not be reported as removed.
+            (roots::Step::Create, Err(_)) => self.pages.on_removed(self.root_files.unused_name(index)),
+            _ => {}
         }
-        // Forget the file now, because a file that was never created will not be reported as removed.
-        if let (snapshots::Step::Create, Err(_)) = (op.2, &result) {
-            self.pages.on_removed(self.snapshots.unused_name(op.0));
+        let Some(verified) = self.root_files.on_disk(index, step, result, &mut self.ops, disk) else { return };
+        if verified && let Some(root) = self.pages.roots.get(&self.root_files.file_for(index)) {
+            self.outbox.push_back(StoreOut::RootWritten(root.clone()));
         }
-        let old_len = self.outbox.len();
-        self.snapshots.on_disk(op, result, &mut self.ops, disk, &mut self.outbox);
-        if let Some(StoreOut::SnapshotSealed { index, verified: true }) = self.outbox.get(old_len)
-            && let Some(root) = self.pages.roots.get(&self.snapshots.file_for(*index))
-        {
-            self.outbox.insert(old_len, StoreOut::RootWritten(root.clone()));
-        }
+        self.outbox.push_back(StoreOut::SnapshotSealed { index, verified });
     }
 
     /// Handles a checkpoint request, or returns it if it must wait.
@@ -223,11 +198,6 @@ impl Store {
                 let (attempt_id, queue, extents) = (pages.last_attempt_id, VecDeque::new(), Vec::new());
                 pages.attempt =
                     Some(Attempt { index, attempt_id, verify_writes, is_urgent: false, parent, queue, extents, pacer });
-                // Without a current root, the state came from a snapshot file. That file takes disk space until this checkpoint
-                // replaces it, so return the free slots to the file system.
-                if pages.current_root.is_none() {
-                    self.release_free_slots(disk);
-                }
                 self.pages.refresh_free_slots();
             }
             StoreIn::WriteExtent { index, number, block } => {
@@ -240,7 +210,7 @@ impl Store {
                 // The root makes the checkpoint valid, so it must not be written before all extents are durable.
                 let submitted_bytes = (attempt.extents.len() + attempt.queue.len()) as u64 * self.pages.extent_bytes;
                 let is_durable = attempt.pacer.written_bytes == submitted_bytes;
-                if !is_durable || !self.snapshots.prepare_write(base.index, &mut self.ops, disk) {
+                if !is_durable || !self.root_files.prepare_write(base.index) {
                     return Some(StoreIn::CheckpointRoot { base, extents, manifest });
                 }
                 self.write_root(base, &extents, manifest, disk);
@@ -253,7 +223,7 @@ impl Store {
             StoreIn::Unthrottle { index } => {
                 self.pages.attempt.iter_mut().for_each(|attempt| attempt.is_urgent |= index == Some(attempt.index));
             }
-            _ => unreachable!("only parcels for checkpoints come here"),
+            _ => unreachable!("the caller handles all other requests"),
         }
         None
     }
@@ -265,19 +235,17 @@ impl Store {
         let extents = numbers.iter().map(|number| {
             *candidates
                 .find(|extent| extent.number == *number)
-                .expect("a strip is in the previous checkpoint, or was just written")
+                .expect("an extent is in the previous checkpoint, or was just written")
         });
         let root = Arc::new(Root { index, extent_bytes: pages.extent_bytes, extents: extents.collect(), manifest });
         pages.scrubber.unchecked.retain(|number| root.extent(*number).is_some());
         if !attempt.verify_writes {
             pages.scrubber.unchecked.extend(attempt.extents.iter().map(|extent| extent.number));
         }
-        let file =
-            self.snapshots.write_single_chunk(index, root.encode(), snapshot::encode_seal(&base), &mut self.ops, disk);
+        let file = self.root_files.write(base, &root, &mut self.ops, disk);
         pages.live_roots.retain(|root| root.strong_count() > 0);
         pages.live_roots.push(Arc::downgrade(&root));
         pages.roots.insert(file, root);
-        pages.has_fetched = false;
     }
 
     /// Starts the extent writes and scrubber reads that are due. Returns the next deadline.
@@ -285,11 +253,7 @@ impl Store {
         let scrub_at = self.scrub(now, disk);
         let (size, pages) = (self.pages.extent_bytes, &mut self.pages);
         let Some(attempt) = &mut pages.attempt else { return scrub_at };
-        while pages.busy_slots.len() < IN_FLIGHT_MAX
-            && !attempt.queue.is_empty()
-            && !pages.is_creating
-            && pages.releases_in_flight == 0
-        {
+        while pages.busy_slots.len() < IN_FLIGHT_MAX && !attempt.queue.is_empty() && !pages.is_creating {
             let due_at = attempt.pacer.next_write_at(attempt.extents.len() as u64 * size, self.log.used_bytes());
             if due_at > now && !pages.is_urgent && !attempt.is_urgent {
                 return due_at.min(scrub_at);
@@ -321,7 +285,6 @@ impl Store {
                 return self.on_part_read(id, part, read.ok().flatten());
             }
             Step::Scrub(extent) => return self.on_scrubbed(extent, result.ok().flatten()),
-            Step::Release => return self.on_released(result.err()),
             Step::Create(file_number) => {
                 self.pages.is_creating = false;
                 return match result {
@@ -361,7 +324,7 @@ impl Store {
     fn fail_checkpoint(&mut self, error: &dyn std::fmt::Display, is_out_of_space: bool) {
         let Some(Attempt { index, .. }) = self.pages.attempt.take() else { return };
         tracing::error!("{error}; the checkpoint at {index} is abandoned, the log is kept");
-        self.snapshots.record_disk_full(is_out_of_space);
+        self.root_files.record_disk_full(is_out_of_space);
         self.outbox.push_back(StoreOut::SnapshotSealed { index, verified: false });
     }
 }

@@ -12,9 +12,25 @@ use super::ops::Op;
 /// Adjacent batches are read together, up to this size.
 const READ_MAX: usize = 1 << 20;
 
+/// The maximum number of fetches in flight. Further fetches wait in the channel. Each may hold a megabyte, and apply issues up to
+/// eight.
+const FETCHES_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub struct Fetches {
+    active: Vec<Fetch>,
+    last_id: u64,
+}
+
+impl Fetches {
+    pub fn is_full(&self) -> bool {
+        self.active.len() >= FETCHES_MAX
+    }
+}
+
 /// A fetch in progress. Each run of adjacent batches takes one disk read.
 #[derive(Debug)]
-pub struct Fetch {
+struct Fetch {
     /// A unique id, because several fetches with the same `request_id` may be in flight.
     id: u64,
     request_id: u64,
@@ -28,14 +44,10 @@ pub struct Fetch {
 }
 
 impl Store {
-    pub(super) fn fetch_count(&self) -> usize {
-        self.fetches.len()
-    }
-
     pub(super) fn fetch(&mut self, request_id: u64, from: Index, max_bytes: usize, disk: &mut impl Disk) {
-        self.next_fetch_id += 1;
-        let (id, batches, run_headers) = (self.next_fetch_id, Vec::new(), Vec::new());
-        self.fetches.push(Fetch {
+        self.fetches.last_id += 1;
+        let (id, batches, run_headers) = (self.fetches.last_id, Vec::new(), Vec::new());
+        self.fetches.active.push(Fetch {
             id,
             request_id,
             next_index: from,
@@ -44,12 +56,12 @@ impl Store {
             run_headers,
             is_retry: false,
         });
-        self.read_run(self.fetches.len() - 1, READ_MAX, disk);
+        self.read_run(self.fetches.active.len() - 1, READ_MAX, disk);
     }
 
     /// Starts reading the next run, or completes the fetch if there is none.
     fn read_run(&mut self, position: usize, max_bytes: usize, disk: &mut impl Disk) {
-        let fetch = &mut self.fetches[position];
+        let fetch = &mut self.fetches.active[position];
         fetch.run_headers.clear();
         let mut start = None;
         let mut total = 0;
@@ -58,9 +70,9 @@ impl Store {
             // Batches in flight cannot be read back yet. A damaged batch is tried again if a fetch begins with it.
             let location = self.log.locate_present(index).or_else(|| {
                 let is_retry = index == fetch.next_index && fetch.batches.is_empty() && fetch.run_headers.is_empty();
-                self.log.locate(index).filter(|_| is_retry && !self.repairs.contains_key(&index))
+                self.log.locate(index).filter(|_| is_retry && !self.damage.repairs.contains_key(&index))
             });
-            let Some((header, file, page)) = location.filter(|_| index <= self.written_index) else {
+            let Some((header, file, page)) = location.filter(|_| index <= self.in_flight.written_index()) else {
                 break;
             };
             let (run_file, run_page) = *start.get_or_insert((file, page));
@@ -78,31 +90,33 @@ impl Store {
                 self.ops.read(op, File::Segment(file), offset, total, disk);
             }
             None => {
-                let damaged = Some(fetch.next_index).filter(|index| self.unknown_slots.contains(index));
+                let damaged = Some(fetch.next_index).filter(|index| self.damage.unknown_slots.contains(index));
                 self.finish_fetch(position, damaged);
             }
         }
     }
 
     pub(super) fn on_fetched(&mut self, id: u64, block: Option<Block>, disk: &mut impl Disk) {
-        let Some(position) = self.fetches.iter().position(|fetch| fetch.id == id) else { return };
+        let Some(position) = self.fetches.active.iter().position(|fetch| fetch.id == id) else { return };
         let mut offset = 0;
-        let run_headers = std::mem::take(&mut self.fetches[position].run_headers);
+        let run_headers = std::mem::take(&mut self.fetches.active[position].run_headers);
         for header in &run_headers {
             let length = header.length as usize;
             let bytes = block.as_ref().and_then(|block| block.get(offset..offset + length));
             let batch = bytes.and_then(|bytes| Batch::from_block(Block::from_slice(bytes)).ok());
             // The batch may have been truncated or recycled during the read. The fetch then ends without reporting damage.
             let is_in_log = self.log.slot(header.index).is_some_and(|slot| slot.header.as_ref() == Some(header));
-            let is_retry = &mut self.fetches[position].is_retry;
+            let is_retry = &mut self.fetches.active[position].is_retry;
             match batch.filter(|batch| batch.header() == header) {
                 _ if !is_in_log => return self.finish_fetch(position, None),
                 Some(batch) => {
-                    if !self.repairs.contains_key(&header.index) && self.unknown_slots.remove(&header.index) {
+                    if !self.damage.repairs.contains_key(&header.index)
+                        && self.damage.unknown_slots.remove(&header.index)
+                    {
                         self.log.set_present(header.index);
                         self.advance_durable();
                     }
-                    let fetch = &mut self.fetches[position];
+                    let fetch = &mut self.fetches.active[position];
                     fetch.batches.push(batch);
                     fetch.next_index = header.index.next();
                     fetch.remaining_bytes = fetch.remaining_bytes.saturating_sub(length.next_multiple_of(PAGE));
@@ -114,21 +128,21 @@ impl Store {
                     return self.read_run(position, 1, disk);
                 }
                 None => {
-                    self.unknown_slots.insert(header.index);
+                    self.damage.unknown_slots.insert(header.index);
                     self.log.set_unknown(header.index);
                     return self.finish_fetch(position, Some(header.index));
                 }
             }
             offset += length.next_multiple_of(PAGE);
         }
-        if self.fetches[position].remaining_bytes == 0 {
+        if self.fetches.active[position].remaining_bytes == 0 {
             return self.finish_fetch(position, None);
         }
         self.read_run(position, READ_MAX, disk);
     }
 
     fn finish_fetch(&mut self, position: usize, damaged: Option<Index>) {
-        let Fetch { request_id, batches, .. } = self.fetches.remove(position);
+        let Fetch { request_id, batches, .. } = self.fetches.active.remove(position);
         self.outbox.push_back(StoreOut::Fetched { request_id, batches, damaged });
     }
 }

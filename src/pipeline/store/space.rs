@@ -42,7 +42,7 @@ impl Store {
             self.space.reported_full = is_full;
             self.outbox.push_back(StoreOut::LogFull(is_full));
         }
-        let is_disk_full = self.space.retry_at.is_some() || self.snapshots.is_disk_full();
+        let is_disk_full = self.space.retry_at.is_some() || self.root_files.is_disk_full();
         if is_disk_full != self.space.reported_disk_full {
             self.space.reported_disk_full = is_disk_full;
             self.outbox.push_back(StoreOut::DiskFull(is_disk_full));
@@ -68,7 +68,8 @@ impl Store {
                 if self.space.retry_at.is_none() {
                     tracing::warn!("{fault}; the log continues in its existing segments; free some disk space");
                 }
-                (self.space.is_creating, self.space.retry_at) = (false, Some(now.plus(CREATE_RETRY_INTERVAL)));
+                self.space.is_creating = false;
+                self.space.retry_at = Some(now.plus(CREATE_RETRY_INTERVAL));
             }
         }
     }
@@ -76,6 +77,7 @@ impl Store {
     /// Makes the new segment usable, now that the superblock records it.
     pub(super) fn on_segment_registered(&mut self) {
         self.log.add_file();
-        (self.space.is_creating, self.space.retry_at) = (false, None);
+        self.space.is_creating = false;
+        self.space.retry_at = None;
     }
 }

@@ -150,9 +150,11 @@ fn successor(log: &Log, change: &Change) -> Superblock {
     }
     if let Some(LogReset { base, config, config_index, .. }) = &change.reset {
         let base = *base;
-        (superblock.hard_state.config, superblock.hard_state.config_index) = (config.clone(), *config_index);
+        superblock.hard_state.config = config.clone();
+        superblock.hard_state.config_index = *config_index;
         superblock.begin_era(base.index);
-        (superblock.watermark, superblock.recycled_index) = (base.index, base.index);
+        superblock.watermark = base.index;
+        superblock.recycled_index = base.index;
         superblock.hard_state.base = base;
         superblock.hard_state.last_epoch = base.epoch;
         superblock.hard_state.commit = superblock.hard_state.commit.max(base.index);

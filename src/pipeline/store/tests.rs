@@ -8,7 +8,8 @@ mod space;
 use quorate_base::ports::File;
 use quorate_base::{Chain, Membership};
 use quorate_journal::message::{Base, HardState};
-use quorate_journal::test_disk::DiskRequest;
+use quorate_journal::pages::Root;
+use quorate_journal::test_disk::{DiskRequest, TestDisk};
 use quorate_journal::{ExpectedOwner, Params};
 
 use super::harness::*;
@@ -317,14 +318,18 @@ fn a_store_that_closes_leaves_nothing_above_the_watermark() {
     assert_eq!((harness.find_damage(), report.truncation), (vec![Index(3)], None));
 }
 
-fn write_snapshot(harness: &mut Harness, index: Index, chunks: &[Vec<u8>]) -> u64 {
-    let mut offset = 0;
-    for chunk in chunks {
-        let block = quorate_base::Block::from_slice(chunk);
-        harness.tx.send(StoreIn::SnapshotChunk { index, offset, block, total_bytes: 0 });
-        offset += chunk.len().next_multiple_of(quorate_base::PAGE) as u64;
-    }
-    offset
+/// Starts a checkpoint without extents, whose root has a manifest of this size.
+fn write_root(harness: &mut Harness, index: Index, manifest_bytes: usize) {
+    harness.tx.send(StoreIn::CheckpointBegin { index, total_bytes: 0, log_allowance_bytes: None, parent: None });
+    let base = Base { index, ..Base::default() };
+    harness.tx.send(StoreIn::CheckpointRoot { base, extents: Vec::new(), manifest: vec![1; manifest_bytes] });
+    harness.turn();
+}
+
+fn read_root(disk: &mut TestDisk, index: Index) -> Option<Root> {
+    let mut data = Vec::new();
+    quorate_journal::snapshot::read_verified(disk, CLUSTER, index, |bytes| data.extend_from_slice(bytes)).ok()?;
+    Root::decode(&data)
 }
 
 fn seal_result(harness: &Harness) -> Option<bool> {
@@ -335,101 +340,48 @@ fn seal_result(harness: &Harness) -> Option<bool> {
 }
 
 #[test]
-fn a_snapshot_is_read_back_before_it_is_sealed() {
+fn a_root_is_read_back_before_it_is_sealed() {
     let params = Params::tiny();
-    let chunks = [vec![1; 8192], vec![2; 4096], vec![3; 4096]];
-    let seal = quorate_base::Block::from_slice(b"closing words");
     let mut harness = Harness::new(new_disk(3, &params), &params);
     for attempt in 0..2 {
         // The second attempt finds the first one's file.
-        let length = write_snapshot(&mut harness, Index(7), &chunks);
-        harness.tx.send(StoreIn::SnapshotSeal { index: Index(7), length, seal: seal.clone() });
+        write_root(&mut harness, Index(7), 16_000);
         harness.settle();
         assert_eq!(seal_result(&harness), Some(true), "attempt {attempt}");
-        let mut data = Vec::new();
-        let result = quorate_journal::snapshot::read_verified(&mut harness.disk, CLUSTER, Index(7), |b| {
-            data.extend_from_slice(b)
-        });
-        assert_eq!((result.unwrap().seal, data), (b"closing words".to_vec(), chunks.concat()));
+        assert_eq!(read_root(&mut harness.disk, Index(7)).unwrap().manifest, [1; 16_000]);
         harness.outputs.clear();
     }
-    harness.tx.send(StoreIn::SnapshotRead { request_id: 4, index: Index(7), offset: 8190, len: 5 });
-    harness.settle();
-    let bytes = harness.outputs.iter().find_map(|out| match out {
-        StoreOut::SnapshotBytes { request_id: 4, offset: 8190, block, .. } => Some(block.to_vec()),
-        _ => None,
-    });
-    assert_eq!(bytes.unwrap(), [1, 1, 2, 2, 2]);
     for offset in [5, 9000, 16384 + 3] {
         let mut corrupted = harness.disk.clone();
         corrupted.files.get_mut(&File::Snapshot(Index(7))).unwrap()[offset] ^= 1;
-        assert!(quorate_journal::snapshot::read_verified(&mut corrupted, CLUSTER, Index(7), |_| ()).is_err());
+        assert_eq!(read_root(&mut corrupted, Index(7)), None);
     }
     harness.tx.send(StoreIn::SnapshotRemove { index: Index(7) });
     harness.settle();
     assert!(!harness.disk.files.contains_key(&File::Snapshot(Index(7))));
-    // A shorter snapshot reuses the file and truncates it.
-    harness.outputs.clear();
-    let length = write_snapshot(&mut harness, Index(9), &chunks[1..]);
-    harness.settle();
+    // A shorter root reuses the file and truncates it.
+    write_root(&mut harness, Index(9), 100);
+    harness.complete(0);
     assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 16384 + 4096, "it begins with the old one's bytes");
-    harness.tx.send(StoreIn::SnapshotSeal { index: Index(9), length, seal });
     harness.settle();
     assert_eq!(seal_result(&harness), Some(true));
-    quorate_journal::snapshot::read_verified(&mut harness.disk, CLUSTER, Index(9), |_| ()).unwrap();
+    assert!(read_root(&mut harness.disk, Index(9)).is_some());
 }
 
-/// The next snapshot may reuse a removed file, so a late write of the failed snapshot would corrupt it.
+/// The next root may reuse a removed file, so a late write of the discarded root would corrupt it.
 #[test]
-fn failed_snapshot_is_removed_after_its_writes_complete() {
+fn a_discarded_root_is_removed_after_its_write_completes() {
     let params = Params { segments: 3, ..Params::tiny() };
     let mut harness = Harness::new(new_disk(3, &params), &params);
-    write_snapshot(&mut harness, Index(7), &[vec![1; 4096], vec![2; 4096], vec![3; 4096]]);
-    harness.turn();
+    write_root(&mut harness, Index(7), 100);
     harness.complete(0);
-    assert_eq!(harness.disk.in_flight.len(), 3, "the file is there, and its chunks are under way");
-    let event = harness.disk.fail(1, "input/output error");
-    harness.store.on_disk(harness.now, event, &mut harness.disk);
-    harness.turn();
-    assert_eq!(seal_result(&harness), Some(false));
     harness.tx.send(StoreIn::SnapshotRemove { index: Index(7) });
     harness.turn();
+    assert!(matches!(harness.disk.in_flight[..], [(_, DiskRequest::Write { .. })]));
     harness.complete(0);
-    let has_pending_remove = |harness: &Harness| {
-        harness.disk.in_flight.iter().any(|(_, request)| matches!(request, DiskRequest::Remove { .. }))
-    };
-    assert!(!has_pending_remove(&harness));
-    harness.complete(0);
-    assert!(has_pending_remove(&harness));
+    assert!(matches!(harness.disk.in_flight[..], [(_, DiskRequest::Remove { .. })]));
     harness.settle();
     assert!(!harness.disk.files.contains_key(&File::Snapshot(Index(7))));
-}
-
-#[test]
-fn snapshot_verification_is_rate_limited() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let length = write_snapshot(&mut harness, Index(7), &vec![vec![1; 256 << 10]; 4]);
-    harness.settle();
-    let seal = quorate_base::Block::from_slice(b"closing words");
-    harness.tx.send(StoreIn::SnapshotSeal { index: Index(7), length, seal });
-    let started_at = harness.now;
-    for piece in 1..4 {
-        // The store reads no further chunk until the clock advances.
-        let deadline = loop {
-            let turn = harness.store.turn(harness.now, &mut harness.disk);
-            if harness.disk.in_flight.is_empty() {
-                break turn.deadline;
-            }
-            let event = harness.disk.complete(0);
-            harness.store.on_disk(harness.now, event, &mut harness.disk);
-        };
-        assert_eq!(deadline.since(started_at), Nanos(piece * 1_000_000_000 / 2048), "piece {piece}");
-        harness.now = deadline;
-    }
-    assert_eq!(seal_result(&harness), None);
-    harness.settle();
-    assert_eq!(seal_result(&harness), Some(true));
 }
 
 /// Regression: a node stopped because there was no disk space for a snapshot (seed 267).
@@ -440,27 +392,22 @@ fn full_disk_fails_the_snapshot_but_not_the_log() {
     harness.append(1, 100);
     harness.settle();
     harness.disk.capacity = Some(0);
-    let length = write_snapshot(&mut harness, Index(1), &[vec![1; 4096], vec![2; 4096]]);
-    harness.settle();
-    let seal = quorate_base::Block::from_slice(&[]);
-    harness.tx.send(StoreIn::SnapshotSeal { index: Index(1), length, seal });
+    write_root(&mut harness, Index(1), 100);
     harness.append(1, 100);
     harness.settle();
     assert_eq!((seal_result(&harness), reported_fault(&harness), harness.durable), (Some(false), None, Index(2)));
 }
 
 #[test]
-fn a_corrupt_chunk_is_detected() {
-    let params = Params::tiny();
+fn a_corrupt_root_is_detected() {
+    let params = Params { segments: 3, ..Params::tiny() };
     let mut harness = Harness::new(new_disk(3, &params), &params);
-    let length = write_snapshot(&mut harness, Index(7), &[vec![1; 8192]]);
-    harness.settle();
+    write_root(&mut harness, Index(7), 8000);
+    (0..2).for_each(|_| harness.complete(0));
     harness.disk.files.get_mut(&File::Snapshot(Index(7))).unwrap()[100] ^= 1;
-    let seal = quorate_base::Block::from_slice(&[]);
-    harness.tx.send(StoreIn::SnapshotSeal { index: Index(7), length, seal });
     harness.settle();
     assert_eq!(seal_result(&harness), Some(false));
-    assert!(quorate_journal::snapshot::read_verified(&mut harness.disk, CLUSTER, Index(7), |_| ()).is_err());
+    assert_eq!(read_root(&mut harness.disk, Index(7)), None);
 }
 
 /// Regression: several short epochs each appended a batch, and used up the last segment before any of them completed a snapshot.

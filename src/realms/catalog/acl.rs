@@ -18,14 +18,11 @@ pub enum AclKind {
     Policy,
     Role,
     Token,
-    /// An auth method. Like `BindingRule`, it needs `LOGIN_LEVEL` and confers no permissions.
+    /// An auth method. Like `BindingRule`, it confers no permissions.
     AuthMethod,
     /// A binding rule. Its name is its id as text.
     BindingRule,
 }
-
-/// The feature level that adds auth methods, binding rules, and the verb `CheckIndex` on grants.
-pub const LOGIN_LEVEL: u16 = 3;
 
 impl AclKind {
     pub const ALL: [AclKind; 5] =

@@ -35,7 +35,7 @@ impl Harness {
     /// A realm that no reader has subscribed to.
     fn unwatched() -> Harness {
         let mut harness = Harness { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
-        harness.raise_level(LEVEL);
+        harness.raise_level(crate::machine::OLDEST_LEVEL);
         harness.write(&[Op::Node(Verb::Set, Node { name: "n1", address: "10.0.0.1", ..Node::default() })]);
         harness
     }

@@ -1,7 +1,7 @@
 //! The guarded put: write a key if it has a given mod revision, and otherwise optionally read it.
 //!
 //! Kubernetes creates and updates all objects this way. As a general transaction, the request would hold its key three times.
-//! From feature level 2 on, doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs
+//! The doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs
 //! no plan. Its reply equals that of the transaction.
 
 use quorate_state::Command;

@@ -12,7 +12,7 @@ use super::auth::INTERNAL_USER;
 use super::auto_compaction::AutoCompactor;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
-use crate::machine::{CHECKPOINT_LEVEL, LIMITS_LEVEL};
+use crate::machine::{LIMITS_LEVEL, OLDEST_LEVEL};
 use crate::reply::{self, Status};
 
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
@@ -237,7 +237,7 @@ impl Kv {
         }
         // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them,
         // so a fully compacted store must accept the write.
-        let can_shrink = self.store.compacted < self.store.revision || self.level < CHECKPOINT_LEVEL;
+        let can_shrink = self.store.compacted < self.store.revision || self.level < OLDEST_LEVEL;
         let is_over_budget = retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
             return Err(Status::NoSpace);

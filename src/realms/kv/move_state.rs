@@ -15,8 +15,6 @@ use super::store::META;
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects};
 
-/// The feature level that introduces `MOVE`.
-pub const MOVE_LEVEL: u16 = 3;
 /// The command kind that the mover uses. See `MoveOp::encode` for the payload. The reply body is the new `MoveState`.
 pub const MOVE: u8 = 9;
 

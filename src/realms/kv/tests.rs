@@ -302,7 +302,7 @@ fn lease_expiry_deletes_attached_keys() {
     let mut due_commands = Vec::new();
     kv.poll_due_commands(Nanos::from_millis(14_999), 10, &mut due_commands);
     let expiring: Vec<u64> =
-        due_commands.iter().map(|(_, id)| u64::from_le_bytes(id[..].try_into().unwrap())).collect();
+        due_commands.iter().map(|(_, payload)| u64::from_le_bytes(payload[..8].try_into().unwrap())).collect();
     assert_eq!(expiring, [8, generated_id]);
     kv.poll_due_commands(Nanos::from_millis(15_000), 10, &mut due_commands);
     assert_eq!((due_commands[2].0, &due_commands[2].1[..]), (EXPIRE, &7u64.to_le_bytes()[..]));
@@ -426,7 +426,8 @@ fn a_guarded_put_equals_its_transaction() {
     let [mut update_kv, mut txn_kv] = [Kv::new(), Kv::new()];
     let run = |kv: &mut Kv, kind, payload: &[u8]| {
         let envelope = Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() };
-        let (ctx, mut effects) = (ApplyContext { level: LEVEL, ..ApplyContext::default() }, Effects::new(true));
+        let (ctx, mut effects) =
+            (ApplyContext { level: crate::machine::OLDEST_LEVEL, ..ApplyContext::default() }, Effects::new(true));
         assert!(kv.apply(&ctx, &Command { envelope, payload }, &mut effects) == Progress::Done);
         (effects.reply, effects.changes)
     };

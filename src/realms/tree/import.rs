@@ -25,6 +25,15 @@ pub struct ImportError {
     pub reason: String,
 }
 
+/// Why the imported nodes do not form a tree.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidTree {
+    #[error("node {path} has no parent")]
+    NoParent { path: String },
+    #[error("the path {prefix}... has {len} bytes, the limit is {PATH_MAX}")]
+    PathTooLong { prefix: String, len: usize },
+}
+
 impl ImportError {
     fn new(offset: usize, reason: impl Into<String>) -> ImportError {
         ImportError { offset: offset as u64, reason: reason.into() }
@@ -261,20 +270,20 @@ impl ImportState {
     }
 
     /// Converts the state to the tree of a new cluster.
-    pub fn into_tree(self) -> Result<Tree, String> {
+    pub fn into_tree(self) -> Result<Tree, InvalidTree> {
         let mut tree = Tree::new();
         let mut children: BTreeMap<&[u8], u32> = BTreeMap::new();
         for path in self.nodes.keys().filter(|path| !path.is_empty()) {
             let parent = parent_of(path);
             if !self.nodes.contains_key(parent) {
-                return Err(format!("node {} has no parent", String::from_utf8_lossy(path)));
+                return Err(InvalidTree::NoParent { path: String::from_utf8_lossy(path).into() });
             }
             *children.entry(parent).or_default() += 1;
         }
         for (path, node) in &self.nodes {
             if path.len() > PATH_MAX {
-                let prefix = String::from_utf8_lossy(&path[..60]);
-                return Err(format!("the path {prefix}... has {} bytes, the limit is {PATH_MAX}", path.len()));
+                let prefix = String::from_utf8_lossy(&path[..60]).into();
+                return Err(InvalidTree::PathTooLong { prefix, len: path.len() });
             }
             // Skip the configuration, because the new cluster has different members.
             if path == b"/zookeeper/config" {

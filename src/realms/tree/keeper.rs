@@ -11,24 +11,16 @@ use super::acl::perm;
 use super::apply::{OpResult, Outcome, RequestContext};
 use super::jute::Stat;
 use super::node::Node;
-use super::ops::{Change, MultiOps, VersionedPath, code, op};
+use super::ops::{Change, VersionedPath, code, op};
 use super::store::table::NODES;
 use super::{Tree, paths, quota, work};
 use crate::QueryCursor;
-
-/// The feature level that adds Keeper's writes.
-pub const LEVEL: u16 = 3;
 
 /// The number of znodes that one turn checks while it validates the deletion of a subtree.
 const SCANS_PER_TURN: usize = 1000;
 
 pub fn is_op(opcode: i32) -> bool {
     (op::FILTERED_LIST..=op::LIST_RECURSIVE).contains(&opcode)
-}
-
-/// Whether a request is a Keeper operation, or a multi that contains one.
-pub fn is_used_by(opcode: i32, record: &[u8]) -> bool {
-    is_op(opcode) || opcode == op::MULTI && MultiOps::new(record).flatten().any(|part| is_op(part.opcode()))
 }
 
 /// Whether a change visits all znodes of a subtree: to delete them, or to count them for a new quota.

@@ -155,7 +155,6 @@ fn cluster_with_keys() -> Cluster {
     let mut cluster = Cluster::new(5);
     cluster.bootstrap(5, &Membership::with_voters(3));
     cluster.exchange_keys();
-    cluster.nodes.iter_mut().for_each(|node| node.feature_level = 2);
     cluster.run(3_000);
     assert!(cluster.node(NodeId(3)).config().has_keys());
     cluster

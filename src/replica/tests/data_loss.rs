@@ -43,16 +43,14 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     sent_messages(&mut sender);
     sender.on_message(Nanos(1), NODE_1, Msg::SnapshotRequest { epoch: Epoch(1), above: Index(0) });
     let offers = sent_messages(&mut sender);
-    let mut offer = offers.into_iter().find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. })).unwrap();
-    if let Msg::SnapshotOffer { length, .. } = &mut offer {
-        *length = 2 * install::PART_BYTES as u64; // The order stage normally fills in the length.
-    }
+    let offer = offers.into_iter().find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. })).unwrap();
 
     let (mut receiver, _) = damaged_replica(&[], &[]);
     receiver.on_load_failed(Nanos(1), Index(0), "it is damaged");
     sent_messages(&mut receiver);
     receiver.on_message(Nanos(2), NODE_1, offer);
-    assert!(sent_messages(&mut receiver).iter().any(|msg| matches!(msg, Msg::FetchSnapshot { index: Index(6), .. })));
+    receiver.on_ready_for_delta(Nanos(2), Index(0));
+    assert!(sent_messages(&mut receiver).iter().any(|msg| matches!(msg, Msg::FetchDelta { index: Index(6), .. })));
     assert_eq!(receiver.leader(), None, "an offer does not make its sender the leader");
     let bytes = vec![0; install::PART_BYTES];
     receiver.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes });
@@ -76,10 +74,16 @@ fn possible_lost_config_change_blocks_rebase() {
     assert!(!node.rebase_past_lost_slot(Nanos(1)), "not even if no node can be elected");
 
     let (epoch, config) = (Epoch(1), Membership::with_voters(4));
-    let offer =
-        Msg::SnapshotOffer { epoch, is_leader: true, base, length: 8, config: config.clone(), config_index: Index(3) };
+    let offer = Msg::SnapshotOffer {
+        epoch,
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config: config.clone(),
+        config_index: Index(3),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
-    node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch, index: base.index, offset: 0, bytes: vec![0; 8] });
+    node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.on_snapshot_loaded(Nanos(5), base);
     assert_eq!((node.log().base(), node.config()), (base, &config));
@@ -145,11 +149,16 @@ fn lost_slot_below_snapshot_does_not_block_progress() {
     node.on_snapshot_saved(Nanos(1), base);
     assert!(node.next_base(0, true).is_none(), "nothing says yet that it is committed");
     let config = Membership::with_voters(3);
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer {
+        epoch: Epoch(1),
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index: Index(0),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
-    let bytes = vec![0; 8];
-    node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes });
+    node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.on_snapshot_loaded(Nanos(5), base);
     assert_eq!((node.durable(), node.log().first_missing()), (Index(8), None));

@@ -68,14 +68,19 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     append_from_leader(&mut node, &batches[7..]);
     let base = Base::from_header(batches[5].header());
     let config = Membership::with_voters(3);
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer {
+        epoch: Epoch(1),
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index: Index(0),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
     let deadline = node.deadline();
     node.on_tick(deadline);
     assert!(node.is_campaigning());
-    let bytes = vec![0; 8];
-    node.on_message(deadline, NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes });
+    node.on_delta_received();
     node.on_message(deadline, NODE_1, Msg::PreVoteResponse { epoch: Epoch(2), granted: true });
     assert_eq!((node.promised(), node.candidate_epoch()), (Epoch(1), None));
 }
@@ -88,11 +93,16 @@ fn batches_in_a_fetched_snapshot_count_as_received() {
     append_from_leader(&mut node, &batches[7..]);
     let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
     let config = Membership::with_voters(3);
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer {
+        epoch: Epoch(1),
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index: Index(0),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
-    let bytes = vec![0; 8];
-    node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes });
+    node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.on_snapshot_loaded(Nanos(5), base);
     node.on_log_reset(Nanos(6));
@@ -109,10 +119,16 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     let base = Base::from_header(batches[5].header());
     let starts_fetch = |node: &mut Replica, now: Nanos| {
         let config = Membership::with_voters(3);
-        let offer =
-            Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
+        let offer = Msg::SnapshotOffer {
+            epoch: Epoch(1),
+            is_leader: true,
+            base,
+            length: DELTA_LENGTH,
+            config,
+            config_index: Index(0),
+        };
         node.on_message(now, NODE_1, offer);
-        let is_fetch = |effect| matches!(effect, Effect::Send { msg: Msg::FetchSnapshot { .. }, .. });
+        let is_fetch = |effect| matches!(effect, Effect::ReceiveDelta(_));
         node.poll_effects().any(is_fetch)
     };
     append_from_leader(&mut node, &batches[7..]);

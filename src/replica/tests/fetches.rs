@@ -7,7 +7,7 @@ use crate::install::PART_BYTES;
 
 fn requested_parts(node: &mut Replica) -> Vec<u64> {
     let as_part_number = |effect| match effect {
-        Effect::Send { msg: Msg::FetchSnapshot { offset, .. }, .. } => Some(offset / PART_BYTES as u64),
+        Effect::Send { msg: Msg::FetchDelta { offset, .. }, .. } => Some(offset / PART_BYTES as u64),
         _ => None,
     };
     node.poll_effects().filter_map(as_part_number).collect()
@@ -18,16 +18,17 @@ fn requested_parts(node: &mut Replica) -> Vec<u64> {
 fn parts_in_flight_are_limited_by_the_disk() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
-    let (config, length) = (Membership::with_voters(3), 40 * PART_BYTES as u64 - 5);
+    let (config, length) = (Membership::with_voters(3), DELTA_LENGTH);
     let offer = Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer.clone());
+    node.on_ready_for_delta(Nanos(2), Index(0));
     assert_eq!(requested_parts(&mut node), (0..16).collect::<Vec<_>>());
     let deliver_part = |node: &mut Replica, part_number: u64| {
         let offset = part_number * PART_BYTES as u64;
-        let bytes = vec![part_number as u8; PART_BYTES.min((length - offset) as usize)];
+        let bytes = vec![part_number as u8; 8];
         node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset, bytes });
         let chunk = |effect| match effect {
-            Effect::Store(StoreIn::SnapshotChunk { offset, .. }) => Some(offset / PART_BYTES as u64),
+            Effect::DeltaPart(bytes) => Some(u64::from(bytes[0])),
             _ => None,
         };
         node.poll_effects().filter_map(chunk).collect::<Vec<_>>()
@@ -47,7 +48,21 @@ fn parts_in_flight_are_limited_by_the_disk() {
         node.on_part_written(base.index);
         requested_parts(&mut node);
     }
+    node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(5), base.index, true), "all of it is here");
+}
+
+/// A member with release 0.3.1 offers the snapshot file that it was restored from, until it has written a checkpoint.
+#[test]
+fn the_offer_of_a_snapshot_file_is_answered_with_a_request_for_a_checkpoint() {
+    let (mut node, batches) = damaged_replica(&[], &[]);
+    let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
+    let (epoch, config) = (Epoch(1), Membership::with_voters(3));
+    let offer = Msg::SnapshotOffer { epoch, is_leader: true, base, length: 4096, config, config_index: Index(0) };
+    node.on_message(Nanos(2), NODE_1, offer);
+    let is_request =
+        |effect| matches!(effect, Effect::Send { msg: Msg::SnapshotRequest { above, .. }, .. } if above == base.index);
+    assert!(node.poll_effects().any(is_request) && node.install.is_none());
 }
 
 #[test]
@@ -98,13 +113,18 @@ fn late_last_snapshot_part_blocks_appends() {
     };
     let base = Base { index: Index(12), ..Base::from_header(last.header()) };
     let config = Membership::with_voters(3);
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer {
+        epoch: Epoch(1),
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index: Index(0),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
     let after_timeout = Nanos(3 * node.options.timing.election_timeout.0);
     node.on_message(after_timeout, NODE_1, append(vec![]));
-    let part = Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes: vec![0; 8] };
-    node.on_message(after_timeout, NODE_1, part);
+    node.on_delta_received();
     assert!(node.on_fetched_snapshot(after_timeout, base.index, true));
     node.on_snapshot_loaded(after_timeout, base);
     node.on_message(after_timeout, NODE_1, append(vec![next]));
@@ -119,11 +139,16 @@ fn new_leader_keeps_the_snapshot_it_is_loading() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.snapshots.on_state_lost();
     let (base, config) = (Base::from_header(batches[5].header()), Membership::with_voters(3));
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: 8, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer {
+        epoch: Epoch(1),
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index: Index(0),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
-    let part = Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset: 0, bytes: vec![0; 8] };
-    node.on_message(Nanos(3), NODE_1, part);
+    node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     node.promise.on_hard_state_saved(&HardState { vote: Some(node.member_id()), ..node.hard_state() });
     node.become_leader(Nanos(5));

@@ -39,15 +39,12 @@ impl Cluster {
 }
 
 #[test]
-fn keys_are_recorded_from_feature_level_2() {
+fn keys_are_recorded_once() {
     let mut cluster = Cluster::new(4);
     cluster.bootstrap(4, &Membership::with_voters(3));
     cluster.run(3_000);
     let leader = cluster.leader();
     cluster.exchange_keys();
-    cluster.run(500);
-    assert_eq!(cluster.recorded_keys(leader), [(1, None), (2, None), (3, None)]);
-    cluster.nodes.iter_mut().for_each(|node| node.feature_level = 2);
     cluster.run(500);
     let expected = [(1, Some(key(1))), (2, Some(key(2))), (3, Some(key(3)))];
     (1..=3).for_each(|id| assert_eq!(cluster.recorded_keys(NodeId(id)), expected));

@@ -103,7 +103,7 @@ fn invalid_settings_are_rejected_with_a_remedy() {
         ("disk = '99999999999G'", "file", "such as 500M"),
         ("max-connections = 0", "max-connections", "from 1"),
         ("election-timeout-ms = 100", "election-timeout-ms", "three heartbeats"),
-        ("hold-feature-level = 1", "hold-feature-level", "at least 2"),
+        ("hold-feature-level = 2", "hold-feature-level", "at least 3"),
         ("log = 'loud'", "log", "one of error"),
     ] {
         let error = Args::from_toml(text).and_then(|args| args.check(2)).unwrap_err();

@@ -5,7 +5,6 @@
 //! limit.
 
 use std::io;
-use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
@@ -112,10 +111,6 @@ impl Disk for EventLoop {
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.files().file_worker.truncate(token, file, len);
-    }
-
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.files().file_worker.punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {

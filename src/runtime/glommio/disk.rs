@@ -1,7 +1,6 @@
 //! Implements the `Disk` interface for the glommio executor.
 
 use std::io;
-use std::ops::Range;
 
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, PAGE};
@@ -47,13 +46,6 @@ impl Disk for Executor {
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").truncate(token, file, len);
-    }
-
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.file_worker
-            .as_mut()
-            .expect("a loop that uses the disk has a data directory")
-            .punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -162,7 +162,7 @@ impl SimCluster {
         let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
         let (mut core, mut edges, _admin) = CoreStages::new(now, opened, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
-        core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false).map_err(anyhow::Error::msg)?);
+        core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
         let ((requests_tx, requests), (responses, responses_rx)) = (channel(64), channel(64));
         core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });

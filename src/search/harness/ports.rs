@@ -107,11 +107,6 @@ impl Disk for MemoryPorts {
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
-    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        ranges.into_iter().for_each(|range| self.erase(file, range));
-        self.completions.push(DiskEvent::Written { token, result: Ok(()) });
-    }
-
     fn remove(&mut self, token: u64, file: File) {
         let result = BlockingDisk::remove(self, file);
         self.completions.push(DiskEvent::Removed { token, result });

@@ -228,7 +228,7 @@ impl FirstSeconds {
         for door in Door::ALL {
             if self.reads.values().all(|read| (read.node, read.boot, read.reader.door) != (node, boot, door)) {
                 self.dial_count += 1;
-                let (reader, requires_response) = (Reader::new(door, min_progress), durable.must_serve(door));
+                let (reader, requires_response) = (Reader::new(door, min_progress), durable.must_serve());
                 self.reads.insert(
                     self.dial_count,
                     PendingRead { node, boot, conn: None, sent_at: world.now, requires_response, reader },

@@ -53,10 +53,6 @@ impl VirtualDisk {
                         image.truncate(len as usize + self.rng.below(excess_pages + 1) as usize * PAGE);
                     }
                 }
-                DiskOp::PunchHoles { file, mut ranges } => {
-                    ranges.retain(|_| self.rng.chance(0.5));
-                    ranges.into_iter().for_each(|range| self.punch_hole(file, range));
-                }
                 DiskOp::Read { .. } => {}
             }
         }

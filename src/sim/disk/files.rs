@@ -1,7 +1,5 @@
 //! Creates, truncates and removes the files of a virtual disk.
 
-use std::ops::Range;
-
 use quorate_base::PAGE;
 use quorate_base::ports::{DiskFault, File};
 
@@ -41,17 +39,5 @@ impl VirtualDisk {
             image.truncate(image.len().saturating_sub(PAGE));
             self.spare = Some(image);
         }
-    }
-
-    /// Punches a hole in a page file, and removes the extents in that range from the oracles' `ExtentStore`.
-    pub(super) fn punch_hole(&mut self, file: File, range: Range<u64>) {
-        let Some(image) = self.contents.get_mut(&file) else { return };
-        for (page, bytes) in image.chunks_exact_mut(PAGE).enumerate() {
-            if range.contains(&((page * PAGE) as u64)) {
-                bytes.fill(0);
-                self.holes.insert((file, page));
-            }
-        }
-        self.extent_store.extents().retain(|(extent_file, offset), _| *extent_file != file || !range.contains(offset));
     }
 }

@@ -8,7 +8,6 @@ use quorate_base::ports::{File, PageReader};
 use quorate_journal::pages::{Root, locate};
 use quorate_pipeline::checkpoints;
 use quorate_pipeline::node::CoreStages;
-use quorate_realms::machine::CHECKPOINT_LEVEL;
 use quorate_state::Table;
 
 use super::{Oracles, is_intact};
@@ -17,7 +16,7 @@ use crate::disk::VirtualDisk;
 /// A read view is verified after this many checkpoints. By then its extent slots would have been reused if they were not pinned.
 const READ_VIEW_AGE: u8 = 5;
 
-/// Decodes a checkpoint root. Returns `None` if the file is damaged or holds a full snapshot.
+/// Decodes a checkpoint root. Returns `None` if the file is damaged.
 pub fn decode_root(image: &[u8]) -> Option<Root> {
     Root::decode(image).filter(|_| is_intact(image))
 }
@@ -26,10 +25,6 @@ impl Oracles {
     pub fn check_checkpoints(&mut self, core: &CoreStages, disk: &VirtualDisk) -> Result<(), String> {
         let (replica, volume) = (core.order.replica(), core.order.volume());
         let (node_id, counters) = (replica.node_id(), &volume.checkpoints);
-        let level = core.apply.machine().core().level().max(core.order.level());
-        if counters.written_bytes.read() > 0 && level < CHECKPOINT_LEVEL {
-            return Err(format!("39: node {node_id} writes pages, which an older member could not read"));
-        }
         if counters.prefetch_misses.read() > 0 {
             return Err(format!("41: node {node_id} applies a command whose leaves it has not requested"));
         }

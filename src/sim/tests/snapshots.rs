@@ -10,15 +10,9 @@ const NODE_1: NodeId = NodeId(1);
 
 /// Kills node 1 while it has a sealed snapshot newer than its base. Returns the world and the indexes of both snapshots.
 fn with_two_snapshots(voters: u8) -> (World, Index, Index) {
-    with_two_snapshots_at_level(0, voters)
-}
-
-/// Like `with_two_snapshots`, in a world with at least this feature level.
-fn with_two_snapshots_at_level(level: u16, voters: u8) -> (World, Index, Index) {
     (1..50)
         .find_map(|seed| {
-            let mut world =
-                Some(fault_free_world_with(seed, voters)).filter(|world| world.swarm.feature_level >= level)?;
+            let mut world = fault_free_world_with(seed, voters);
             let snapshot_indexes = |world: &World| {
                 let process = world.machines[0].process.as_ref()?;
                 let base = process.core.store.log().superblock().hard_state.base.index;
@@ -84,11 +78,11 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
 /// The next checkpoints must build on the older root, whose extents the newer root may no longer list.
 #[test]
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
-    let (mut world, base, newest) = with_two_snapshots_at_level(quorate_realms::machine::CHECKPOINT_LEVEL, 1);
+    let (mut world, base, newest) = with_two_snapshots(1);
     let disk = &mut world.machine(NODE_1).disk;
     let [old, new] = [base, newest].map(|index| {
         let info = quorate_pipeline::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
-        info.expect("it is sealed").2.expect("it is a checkpoint")
+        info.expect("it is sealed").1.expect("it is a checkpoint")
     });
     for extent in new.extents.iter().filter(|extent| old.extent(extent.number).is_none()) {
         let (file, offset) = locate(extent.slot, new.extent_bytes);

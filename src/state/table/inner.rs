@@ -14,8 +14,6 @@ use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 /// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
 /// of its children.
 pub(super) const FANOUT: usize = 128;
-/// Incrementing this many reference counts takes as long as copying a page.
-const REFCOUNTS_PER_PAGE: usize = 16;
 /// The maximum number of children of a merged node, so that it does not soon split again.
 const MERGED_MAX: usize = FANOUT * 3 / 4;
 const MERGE_THRESHOLD: usize = FANOUT / 4;
@@ -332,7 +330,6 @@ impl Inner {
     /// each in a different cache line.
     fn make_mut<'a>(self: &'a mut Arc<Self>, pool: &mut PagePool) -> &'a mut Inner {
         if Arc::strong_count(self) > 1 {
-            pool.copied_pages += (self.children.len() / REFCOUNTS_PER_PAGE) as u64;
             // Estimate the node's size as two `Leaf`s per child: one for the child, and one for its separator.
             pool.superseded_bytes += (self.children.len() * 2 * size_of::<Leaf>()) as u64;
         }

@@ -309,12 +309,12 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
             put.replaced = Some((record_hash(put.key_hash, &page[from..to]), old_len));
             let fills_page = view.count() == 1 && old_len >= usize::from(LEN_TO_END);
             if old_len == put.value.len() {
-                put.pool.make_mut(page)[from..to].copy_from_slice(put.value);
+                Arc::make_mut(page)[from..to].copy_from_slice(put.value);
                 return Split::new();
             }
             let tail = view.key(index).tail.len();
             if !fills_page && put.value.len() < old_len {
-                let bytes = put.pool.make_mut(page);
+                let bytes = Arc::make_mut(page);
                 bytes[from..from + put.value.len()].copy_from_slice(put.value);
                 set_u16(bytes, from - tail - LEN_BYTES, put.value.len());
                 let dead_bytes = u32_at(bytes, 8) + old_len - put.value.len();
@@ -326,7 +326,7 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                 && LEN_BYTES + tail + put.value.len() <= view.free_bytes()
                 && view.live_bytes() + put.value.len() <= PAGE_MAX
             {
-                let bytes = put.pool.make_mut(page);
+                let bytes = Arc::make_mut(page);
                 let key_offset = from - tail;
                 let offset = append(bytes, key_offset..from, put.value);
                 let slot = slot_offset(bytes, index);
@@ -346,7 +346,7 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                         grow(page, needed_bytes, put.pool);
                     }
                     if needed_bytes <= PageView(page).free_bytes() {
-                        insert(put.pool.make_mut(page), index, tail, put.value);
+                        insert(Arc::make_mut(page), index, tail, put.value);
                         return Split::new();
                     }
                 }
@@ -366,7 +366,7 @@ pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
     }
     let (from, to) = view.value_range(index);
     let size = LEN_BYTES + view.key(index).tail.len() + (to - from);
-    let bytes = pool.make_mut(page);
+    let bytes = Arc::make_mut(page);
     let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
     bytes.copy_within(slot + SLOT_BYTES..end, slot);
     set_u16(bytes, 0, count - 1);

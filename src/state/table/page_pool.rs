@@ -20,8 +20,6 @@ pub(super) struct PagePool {
     /// The page being built.
     pub scratch: Vec<u8>,
     free_pages: [Vec<Page>; SIZE_CLASSES],
-    /// The copy-on-write cost, in pages copied. An inner node counts as the number of pages that take equally long to copy.
-    pub copied_pages: u64,
     /// See `Table::superseded_bytes`.
     pub superseded_bytes: u64,
     pub changes: ChangeTracker,
@@ -57,12 +55,6 @@ impl PagePool {
         Arc::get_mut(&mut page).expect("the page is not shared").copy_from_slice(&scratch);
         self.scratch = scratch;
         page
-    }
-
-    /// Returns the page's bytes for writing, copying the page first if a view shares it.
-    pub fn make_mut<'a>(&mut self, page: &'a mut Page) -> &'a mut [u8] {
-        self.copied_pages += u64::from(Arc::strong_count(page) > 1);
-        Arc::make_mut(page)
     }
 
     /// Returns an unused page to the free list, unless a view still shares it.

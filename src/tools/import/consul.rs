@@ -45,7 +45,7 @@ pub fn run(args: Args) -> Result<()> {
     }
     let (catalog, importer) = read_snapshot(
         &args.file,
-        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions).without_login(),
+        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions),
     )
     .with_context(|| args.file.display().to_string())?;
     let encoder = Machine::with_catalog(catalog).freeze(Index(1));

@@ -81,7 +81,7 @@ pub fn run(args: &Args) -> Result<()> {
     let chunks = SnapshotChunks(machine.freeze(last.base.index));
     let write = || {
         let mut standalone = StandaloneFile::create_empty(&temp_path, last.base.index)?;
-        snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, |_| last.base)?;
+        snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, last.base)?;
         standalone.sync()?;
         anyhow::Ok(publish(&temp_path, &args.to)?)
     };
@@ -121,12 +121,12 @@ fn newest_state(
         .rev()
         .filter(|index| is_within_target(**index) && **index <= recovery.log.last_index());
     for file in indexes.flat_map(|index| [File::Snapshot(*index), File::AltSnapshot(*index)]) {
-        let Ok((base, _, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else {
+        let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else {
             continue;
         };
         let loaded = match root {
             Some(root) => checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
-                .map_err(|error| anyhow!(error)),
+                .with_context(|| format!("cannot load {file}")),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
         match loaded {

@@ -31,7 +31,6 @@ pub struct Importer {
     servers_registered: bool,
     /// Whether to restore sessions and their locks.
     with_sessions: bool,
-    with_login: bool,
     /// The highest index in the snapshot.
     pub last_index: u64,
     pub imported: BTreeMap<&'static str, u64>,
@@ -46,7 +45,6 @@ impl Importer {
             servers,
             servers_registered,
             with_sessions,
-            with_login: true,
             last_index: 1,
             imported: BTreeMap::new(),
             skipped: BTreeMap::new(),
@@ -57,11 +55,6 @@ impl Importer {
     pub fn take_chunk(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
         let has_enough = !self.ops.payload.is_empty() && self.ops.payload.len() >= bytes_min;
         has_enough.then(|| std::mem::take(&mut self.ops.payload))
-    }
-
-    /// Skips auth methods and binding rules, for a cluster whose feature level does not support them.
-    pub fn without_login(self) -> Importer {
-        Importer { with_login: false, ..self }
     }
 
     pub fn observe_index(&mut self, index: u64) {
@@ -93,7 +86,6 @@ impl Importer {
         };
         let is_imported = match kind {
             KEY => self.import_key(value),
-            25 | 27 if !self.with_login => false,
             17 | 19 | 23 | 25 | 27 => {
                 self.observe_index(value.get("ModifyIndex").as_u64());
                 acl_records::acl_kind(kind)

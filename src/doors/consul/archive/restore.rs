@@ -11,7 +11,6 @@ use crate::context::Context;
 use crate::error::{ApiError, server_error};
 use crate::host::default_node_name;
 use crate::request::Request;
-use quorate_realms::catalog::acl::LOGIN_LEVEL;
 
 /// The target size of the operations staged by one command.
 const SLICE_BYTES: usize = 128 << 10;
@@ -60,11 +59,7 @@ impl Restore {
         };
         let servers = context.cluster_view.members.iter().map(|member| name(member.node)).collect();
         let importer = Importer::new(context.datacenter(), servers, true, true);
-        let reader = ArchiveReader::new(if context.cluster_view.level < LOGIN_LEVEL {
-            importer.without_login()
-        } else {
-            importer
-        });
+        let reader = ArchiveReader::new(importer);
         let id = u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"));
         Restore {
             request,

@@ -7,7 +7,7 @@ use quorate_base::work;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_door::{Consistency, Cx};
 use quorate_realms::catalog::rules::Resource;
-use quorate_realms::catalog::{ACL_NOT_FOUND, LEVEL, QUERY_AND_WATCH, QUERY_STATE, State, ops};
+use quorate_realms::catalog::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State, ops};
 use quorate_state::{PAYLOAD_MAX, RealmId};
 use quorate_wire::chunks::put_chunk;
 
@@ -52,17 +52,8 @@ impl Session {
         request.is_stale = consistency == Consistency::Local;
         let action = routes::action(&request);
         let is_local = matches!(action, Action::Read(_)) && consistency == Consistency::Local;
-        if !is_local && !matches!(action, Action::Local(_)) {
-            if !cx.is_serving {
-                return self.wait_for_leader(cx, request);
-            }
-            if cx.cluster_view().level < LEVEL {
-                if cx.now < request.received_at.plus(LEADER_TIMEOUT) {
-                    return self.wait_for_leader(cx, request); // A new cluster has not agreed on its feature level yet.
-                }
-                let text = "a member runs a release that does not support Consul's catalog; upgrade all of them";
-                return self.reject(cx, &ApiError::new(500, text));
-            }
+        if !is_local && !matches!(action, Action::Local(_)) && !cx.is_serving {
+            return self.wait_for_leader(cx, request);
         }
         // With ACLs, checking permissions requires a read of the state. Only a public route with a `Local` handler skips that
         // read.

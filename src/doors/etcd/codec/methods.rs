@@ -93,11 +93,6 @@ impl Method {
         use Method::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, MoveLeader};
         matches!(self, MemberAdd | MemberRemove | MemberUpdate | MemberPromote | MoveLeader)
     }
-
-    /// Whether this node can respond without the other members.
-    pub fn is_local(self) -> bool {
-        matches!(self, Method::Health | Method::HealthWatch | Method::HealthList | Method::Status)
-    }
 }
 
 /// The request headers that this door uses.

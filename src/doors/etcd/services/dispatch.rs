@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_door::exchange::ToMover;
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core;
+use quorate_realms::kv::ReadView;
 use quorate_realms::kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
-use quorate_realms::kv::{self, ReadView};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 use quorate_wire::etcd::{
@@ -78,7 +78,7 @@ impl Session {
             Method::DeleteRange => propose(cx, token, Op::Delete(write::parse_delete(message)?))?,
             Method::Txn if let Some(guarded_put) = write::parse_guarded(message) => {
                 check_size(message)?;
-                let update = WriteHeader { kind: ops::UPDATE, feature: kv::LEVEL, ..kv_write(cx.user) };
+                let update = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
                 door.relays.write(cx, &update, token, |out| guarded_put.write(out));
                 phase = Phase::GuardedPut;
             }

@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use crate::codec::records::{Header, member_id};
 use crate::codec::v2_request::{self, KeyRequest};
 use crate::codec::v2_response::{self, V2Error};
-use crate::config::LEVEL;
 use crate::realm::{TOKEN_IGNORED, TOKEN_V2_API, ok_reply};
 use crate::respond::{ExtraHeader, JSON, TEXT, cluster_header};
 use crate::state::edge::Etcd;
@@ -21,7 +20,7 @@ use crate::state::http::V2Request;
 use crate::state::session::Session;
 
 fn v2_write(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::V2, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
+    WriteHeader { realm: RealmId::V2, kind, feature: 0, principal: 0, session: 0, request: 0 }
 }
 
 fn member_name(cluster_view: &ClusterView, node: NodeId) -> String {

@@ -21,7 +21,6 @@ use crate::state::watches::WatchTable;
 /// One client connection. It stays small until the first bytes arrive, because many connections are idle.
 pub struct Session {
     pub(crate) remote_ip: IpAddr,
-    pub(crate) connected_at: Nanos,
     pub(crate) watch_set: WatchSet,
     pub(crate) cert_user: Option<Box<CertificateUser>>,
     /// The listener that accepted the connection. Some listeners serve only probes and metrics.
@@ -55,9 +54,9 @@ pub(crate) struct Connection {
 }
 
 impl Session {
-    pub fn new(remote_ip: IpAddr, connected_at: Nanos, identity: Option<&Identity>, listener: Listener) -> Session {
+    pub fn new(remote_ip: IpAddr, identity: Option<&Identity>, listener: Listener) -> Session {
         let identity = identity.and_then(CertificateUser::new).map(Box::new);
-        Session { remote_ip, connected_at, watch_set: WatchSet::default(), cert_user: identity, listener, conn: None }
+        Session { remote_ip, watch_set: WatchSet::default(), cert_user: identity, listener, conn: None }
     }
 
     /// The connection's state. Panics if no bytes have arrived yet.

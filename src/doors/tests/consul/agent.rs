@@ -72,7 +72,6 @@ fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
         // Query another server after the first has stopped.
         let members = [1, 2].map(|id| Member { node: NodeId(id), is_voter: true, address: "127.0.0.1:7400".into() });
         let cluster_view = ClusterView {
-            level: quorate_doors::consul::LEVEL,
             node_id: NodeId(2),
             leader: Some(NodeId(2)),
             members: members.into(),

@@ -140,13 +140,8 @@ fn all_waiters_receive_a_long_list() {
 fn a_stale_response_reports_its_maximum_age() {
     let mut world = world();
     let member = Member { node: NodeId(1), is_voter: true, address: "127.0.0.1:7400".into() };
-    let cluster_view = ClusterView {
-        level: quorate_doors::consul::LEVEL,
-        node_id: NodeId(1),
-        leader: Some(NodeId(2)),
-        members: vec![member],
-        ..ClusterView::default()
-    };
+    let cluster_view =
+        ClusterView { node_id: NodeId(1), leader: Some(NodeId(2)), members: vec![member], ..ClusterView::default() };
     cluster_view.live.leader_contact_at.set(world.now.0 - 250_000_000);
     world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
     let conn = connect(&mut world, 1);

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use quorate_doors::ClusterView;
-use quorate_doors::etcd::LEVEL;
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::message::EdgeOut;
 use quorate_wire::client::GrpcEvent;
@@ -29,7 +28,7 @@ pub(super) fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
 
 /// Notifies the doors that authentication is enabled, as the apply stage does.
 pub(super) fn publish_auth_enabled(world: &mut World) {
-    let cluster_view = ClusterView { level: LEVEL, ..ClusterView::default() };
+    let cluster_view = ClusterView::default();
     cluster_view.live.auth_revision.set(1);
     world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
     world.run_until_idle();

@@ -13,8 +13,8 @@ use quorate_doors::{
 };
 use quorate_pipeline::deferred_reads::DeferredReads;
 use quorate_pipeline::message::Reads;
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::Tree;
-use quorate_realms::tree::keeper::LEVEL;
 use quorate_realms::{ApplyContext, Effects, Progress, Realm};
 use quorate_state::{Command, RealmId};
 
@@ -82,9 +82,10 @@ impl Harness {
     /// Creates the harness for edge `edge_id`. All edges of a node share `stats`.
     pub fn with_shared_stats(config: Config, stats: Arc<ServerStats>, edge_id: u8) -> Harness {
         let origin = Origin::new(NodeId(1), edge_id, BootCount(1));
-        let apply_ctx = ApplyContext { index: Index(0), wall_ms: 1_700_000_000_000, ticks: Nanos(0), level: LEVEL };
+        let apply_ctx =
+            ApplyContext { index: Index(0), wall_ms: 1_700_000_000_000, ticks: Nanos(0), level: OLDEST_LEVEL };
         let mut pending = PendingRequests::new(origin, RequestLimits::default());
-        pending.cluster_view = Arc::new(ClusterView { level: LEVEL, ..ClusterView::default() });
+        pending.cluster_view = Arc::new(ClusterView { level: OLDEST_LEVEL, ..ClusterView::default() });
         Harness {
             door: Zk::new(origin, Arc::new(config), stats),
             tree: Tree::new(),

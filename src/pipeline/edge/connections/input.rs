@@ -99,7 +99,9 @@ impl Connections {
     ) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let is_empty = input.is_empty();
-        (connection.input, connection.needed_bytes, connection.input_block) = (input, needed_bytes, input_block);
+        connection.input = input;
+        connection.needed_bytes = needed_bytes;
+        connection.input_block = input_block;
         self.update_send_blocked(conn);
         match input_block {
             InputBlock::Unblocked => return self.set_paused(conn, false, net),

@@ -118,7 +118,8 @@ impl Store {
             scrubber.unchecked.remove(&number);
             if let Some(extent) = root.extent(number) {
                 let rate = if pages.attempt.is_some() { SCRUB_RATE_LOW } else { SCRUB_RATE };
-                (next, scrubber.due_at) = (Ok(extent), now.plus(Nanos::for_bytes(size, rate)));
+                next = Ok(extent);
+                scrubber.due_at = now.plus(Nanos::for_bytes(size, rate));
             }
         }
         next.map_or_else(std::convert::identity, |extent| {

@@ -42,18 +42,16 @@ fn log_below_the_base_does_not_trigger_a_snapshot() {
 
 /// Regression: a leader whose log filled up before the snapshot finished accepted no writes for 25 seconds.
 #[test]
-fn the_log_lasts_until_the_snapshot_is_finished() {
-    append_during_snapshot(0);
+fn the_log_lasts_until_the_checkpoint_is_finished() {
+    append_during_checkpoint(0);
     // Much of the log is recycled right after the snapshot has begun.
-    append_during_snapshot(100);
+    append_during_checkpoint(100);
 }
 
-/// Appends batches while a snapshot is written, and asserts that appends never stall for long. The log starts with
-/// `initial_batches`, which are recycled soon after the snapshot begins.
-fn append_during_snapshot(initial_batches: usize) {
-    const CHUNK_BYTES: usize = 64 << 10;
-    const CHUNKS: u64 = 32;
-    const LENGTH: u64 = CHUNKS * CHUNK_BYTES as u64;
+/// Appends batches while a checkpoint is written, and asserts that appends never stall for long. The log starts with
+/// `initial_batches`, which are recycled soon after the checkpoint begins.
+fn append_during_checkpoint(initial_batches: usize) {
+    const EXTENTS: u64 = 32;
     let params = Params::tiny();
     let mut harness = Harness::new(new_disk(3, &params), &params);
     let append = |_| {
@@ -64,17 +62,15 @@ fn append_during_snapshot(initial_batches: usize) {
     let batches: Vec<Batch> = (0..initial_batches).map(append).collect();
     harness.settle();
     let (index, mut is_full, mut stalled_rounds, mut longest_stall) = (Index(200), false, 0, 0);
+    let (total_bytes, block) = (EXTENTS * params.extent_bytes(), quorate_base::Block::from_slice(&[1; 4096]));
+    harness.tx.send(StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes: None, parent: None });
     for round in 0.. {
         // A leader has a few batches in flight, and none while the log is full.
         while !is_full && harness.next_index.0 - harness.durable.0 <= 4 {
             harness.append(1, 100);
         }
-        if round < CHUNKS {
-            let (offset, block) = (round * CHUNK_BYTES as u64, quorate_base::Block::from_slice(&[1; CHUNK_BYTES]));
-            harness.tx.send(StoreIn::SnapshotChunk { index, offset, block, total_bytes: LENGTH });
-        } else if round == CHUNKS {
-            let seal = quorate_base::Block::from_slice(b"seal");
-            harness.tx.send(StoreIn::SnapshotSeal { index, length: LENGTH, seal });
+        if round < EXTENTS {
+            harness.tx.send(StoreIn::WriteExtent { index, number: round, block: block.clone() });
         }
         if let Some(last) = batches.last().filter(|_| round == 2) {
             let base = Base::from_header(last.header());
@@ -86,10 +82,12 @@ fn append_during_snapshot(initial_batches: usize) {
             harness.tx.send(StoreIn::Recycle { below: base.index.next() });
         }
         harness.turn();
-        // In each round, the disk completes all log operations and one snapshot operation.
+        // In each round, the disk completes all log operations and one checkpoint operation.
         let durable = harness.durable;
         let is_log_write = |request: &(u64, DiskRequest)| match request.1 {
-            DiskRequest::Write { file, .. } | DiskRequest::Create { file, .. } => file.snapshot_index().is_none(),
+            DiskRequest::Write { file, .. } | DiskRequest::Create { file, .. } => {
+                matches!(file, File::Segment(_) | File::Superblock)
+            }
             _ => false,
         };
         while let Some(position) = harness.disk.in_flight.iter().position(is_log_write) {
@@ -102,12 +100,14 @@ fn append_during_snapshot(initial_batches: usize) {
         longest_stall = longest_stall.max(stalled_rounds);
         let full_report = |out: &StoreOut| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None };
         is_full = harness.outputs.iter().rev().find_map(full_report) == Some(true);
-        if seal_result(&harness).is_some() {
-            assert!(round > 40, "the snapshot took {round} rounds");
+        let written = harness.outputs.iter().filter(|out| matches!(out, StoreOut::ExtentWritten { .. }));
+        if written.count() as u64 == EXTENTS {
+            assert!(round > 40, "the checkpoint took {round} rounds");
             break;
         }
     }
-    assert_eq!((seal_result(&harness), is_full), (Some(true), false));
-    assert!(longest_stall <= 3, "no batch was written for {longest_stall} rounds");
+    assert!(!is_full);
+    // An extent counts as progress once it is read back, and up to eight writes can precede that read.
+    assert!(longest_stall <= 8, "no batch was written for {longest_stall} rounds");
     assert!(harness.durable.0 > 80, "the log's room is used: {}", harness.durable);
 }

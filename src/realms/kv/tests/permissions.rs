@@ -87,7 +87,7 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     assert_eq!(apply_as(&mut kv, USER, WRITE, &put(first.clone(), "").encode()), (Status::Ok, 1));
 }
 
-/// The result must match that of 0.2.0 replicas, which check every key.
+/// The result must match that of a check of every key.
 #[test]
 fn the_lease_check_agrees_with_checking_each_key() {
     let mut rng = Rng::new(9);

@@ -59,17 +59,15 @@ impl Door {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {
     applied: Index,
-    level: u16,
     revision: u64,
     consul_index: u64,
     has_host: bool,
 }
 
 impl Progress {
-    /// Whether a node with this state must respond at `door`. The etcd door is closed until the cluster has reached its feature
-    /// level.
-    pub fn must_serve(self, door: Door) -> bool {
-        self.applied > Index(0) && (door != Door::Etcd || self.level >= quorate_doors::etcd::LEVEL)
+    /// Whether a node with this state must serve local reads.
+    pub fn must_serve(self) -> bool {
+        self.applied > Index(0)
     }
 
     pub fn from_apply(apply: &Apply) -> Progress {
@@ -79,7 +77,6 @@ impl Progress {
         let catalog = apply.machine().catalog_view(&[QUERY_STATE]);
         Progress {
             applied: apply.applied(),
-            level: apply.machine().core().level(),
             revision: apply.machine().kv().revision(),
             consul_index: catalog.entry(CONSUL_KEY.as_bytes()).map_or(0, |entry| entry.modify),
             has_host: catalog.node(&host_name()).is_some(),

@@ -1,5 +1,5 @@
 //! Converts a snapshot into a delta while the snapshot is being read. Leaves go to a checkpoint as soon as they are built, so a
-//! node can restore a backup that is larger than its memory.
+//! backup that is larger than the memory can be restored.
 
 use quorate_base::checksum::hash64;
 
@@ -8,7 +8,7 @@ use crate::checkpoint::index::{Entry, RecordEncoder};
 use crate::checkpoint::manifest::{HistoryBlock, Manifest, Part};
 use crate::checkpoint::{Location, PartId, SummaryFn};
 use crate::snapshot::{LoadedPart, Loader};
-use crate::table::{LeafImage, LeafRef};
+use crate::table::{LeafImage, LeafRef, Table};
 
 pub struct SnapshotConverter {
     /// The snapshot's log index.
@@ -57,35 +57,36 @@ impl SnapshotConverter {
         }
     }
 
-    /// Returns the remaining delta parts. Call this after the loader has finished and `take_leaves` has drained it.
-    pub fn finish(&self, loader: &Loader) -> Vec<Vec<u8>> {
-        let (mut parts, mut manifest) = (Vec::new(), Manifest::default());
-        for (realm, table_number, loaded) in loader.parts() {
-            let (id, (count, digest)) = ([*realm, *table_number], loaded.count_and_digest());
-            if let LoadedPart::History(history) = loaded {
-                parts.extend(history.freeze().map(|block| {
+    /// Passes the remaining delta parts to `on_part`. `loaded` is the result of the loader, after `take_leaves` has drained it.
+    pub fn finish<E>(
+        &self,
+        mut loaded: Vec<(u8, u8, LoadedPart)>,
+        mut on_part: impl FnMut(Vec<u8>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        // A checkpoint lists every table, but a snapshot from the very beginning of a log lacks some realms.
+        for &([realm, table_number], _) in &self.tables {
+            if let Err(position) = loaded.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1)) {
+                loaded.insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
+            }
+        }
+        let mut manifest = Manifest::default();
+        for (realm, table_number, contents) in &loaded {
+            let (id, (count, digest)) = ([*realm, *table_number], contents.count_and_digest());
+            if let LoadedPart::History(history) = contents {
+                for block in history.freeze() {
                     let (bytes, mut part) = ([block.ends.as_flattened(), &block.bytes].concat(), Vec::new());
                     let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
-                    let (first, entries) = (block.first, block.ends.len() as u64);
-                    Item::Block(
-                        HistoryBlock { id, first_entry: first, entries, modified_index: self.index, location },
-                        &bytes,
-                    )
-                    .encode(&mut part);
-                    part
-                }));
+                    let (first_entry, entries) = (block.first, block.ends.len() as u64);
+                    let block = HistoryBlock { id, first_entry, entries, modified_index: self.index, location };
+                    Item::Block(block, &bytes).encode(&mut part);
+                    on_part(part)?;
+                }
             }
-            manifest.parts.push(Part {
-                id,
-                has_summaries: self.summary_fn(id).is_some(),
-                count,
-                bytes: loaded.bytes(),
-                digest,
-            });
+            let has_summaries = self.summary_fn(id).is_some();
+            manifest.parts.push(Part { id, has_summaries, count, bytes: contents.bytes(), digest });
         }
         let mut last = Vec::new();
         [Item::Header(&manifest.encode()), Item::End].iter().for_each(|item| item.encode(&mut last));
-        parts.push(last);
-        parts
+        on_part(last)
     }
 }

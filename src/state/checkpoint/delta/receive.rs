@@ -117,10 +117,6 @@ impl DeltaReceiver {
         self.parts.push_back(part);
     }
 
-    pub fn queued_parts(&self) -> usize {
-        self.parts.len()
-    }
-
     /// Whether the receiver has consumed all queued parts and needs more.
     pub fn is_starved(&self) -> bool {
         self.parts.is_empty() && !self.is_finished

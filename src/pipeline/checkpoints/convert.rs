@@ -1,0 +1,164 @@
+//! Writes a checkpoint from a snapshot with blocking calls, before a node runs. A restore and an import use this.
+//!
+//! Leaves go to the disk as soon as they are built, so the snapshot may be larger than the memory.
+
+use std::collections::BTreeSet;
+
+use quorate_base::ports::{BlockingDisk, DiskFault, File};
+use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
+use quorate_journal::message::Base;
+use quorate_journal::pages::{Extent, Root, locate, slots_per_file};
+use quorate_journal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
+use quorate_realms::machine::Machine;
+use quorate_state::checkpoint::{
+    CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter, StateParts,
+};
+use quorate_state::snapshot::{Loader, SnapshotError};
+
+/// The size of one read from a snapshot file.
+const READ_BYTES: u64 = 1 << 20;
+
+/// Why no checkpoint could be written from a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub enum ConvertError {
+    #[error("{0}; check the device and its free space")]
+    Disk(#[from] DiskFault),
+    #[error("the snapshot cannot be loaded: {0}")]
+    Snapshot(#[from] SnapshotError),
+    #[error("the checkpoint does not match the snapshot: {0}")]
+    Checkpoint(#[from] CorruptionError),
+    #[error(transparent)]
+    RootFile(#[from] SnapshotFileError),
+}
+
+/// Converts the bytes of a snapshot into a checkpoint. Call `feed` with all bytes in order, and then `finish`.
+pub struct Conversion {
+    loader: Loader,
+    converter: SnapshotConverter,
+    writer: ExtentWriter,
+}
+
+/// Turns the converter's output into extents, and writes these to consecutive slots.
+struct ExtentWriter {
+    receiver: DeltaReceiver,
+    root: Root,
+    page_files: BTreeSet<File>,
+    next_slot: u32,
+}
+
+impl Conversion {
+    /// Starts to convert the snapshot at `index`. The extents go behind the end of any existing page files, so a crash leaves
+    /// other checkpoints intact.
+    pub fn new(disk: &mut impl BlockingDisk, index: Index, extent_bytes: u64) -> Result<Conversion, DiskFault> {
+        let (mut page_files, mut next_slot) = (BTreeSet::new(), 0);
+        for (file, len) in disk.files()? {
+            if let File::Pages(number) = file {
+                page_files.insert(file);
+                next_slot = next_slot.max(number * slots_per_file(extent_bytes) + len.div_ceil(extent_bytes) as u32);
+            }
+        }
+        let receiver = DeltaReceiver::new(&CheckpointIndex::new(extent_bytes));
+        let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
+        Ok(Conversion {
+            loader: Loader::new(index),
+            converter: SnapshotConverter::new(index.0, Machine::new().tables()),
+            writer: ExtentWriter { receiver, root, page_files, next_slot },
+        })
+    }
+
+    pub fn feed(&mut self, disk: &mut impl BlockingDisk, bytes: &[u8]) -> Result<(), ConvertError> {
+        self.loader.feed(bytes)?;
+        self.writer.write(disk, self.converter.take_leaves(&mut self.loader))
+    }
+
+    /// Feeds all data of a snapshot file. `read` fills a buffer from an offset in that file.
+    pub fn feed_file<D: BlockingDisk>(
+        &mut self,
+        disk: &mut D,
+        trailer: &Trailer,
+        mut read: impl FnMut(&mut D, u64, &mut [u8]) -> Result<(), DiskFault>,
+    ) -> Result<(), ConvertError> {
+        for offset in (0..trailer.length).step_by(READ_BYTES as usize) {
+            let len = READ_BYTES.min(trailer.length - offset);
+            let mut pages = BlockMut::zeroed(round_up_to_page(len) as usize);
+            read(disk, offset, pages.bytes_mut())?;
+            self.feed(disk, &pages.bytes()[..len as usize])?;
+        }
+        Ok(())
+    }
+
+    /// Writes the remaining extents, and then the root to `file`. The root makes the checkpoint valid.
+    pub fn finish(
+        self,
+        disk: &mut impl BlockingDisk,
+        cluster: ClusterId,
+        file: File,
+        base: Base,
+    ) -> Result<(), ConvertError> {
+        let Conversion { loader, converter, mut writer } = self;
+        converter.finish(loader.finish()?, |part| writer.write(disk, part))?;
+        let root = Block::from_slice(writer.root.encode().padded());
+        snapshot::write(disk, cluster, file, std::iter::once(root), base)?;
+        Ok(())
+    }
+}
+
+impl ExtentWriter {
+    fn write(&mut self, disk: &mut impl BlockingDisk, part: Vec<u8>) -> Result<(), ConvertError> {
+        self.receiver.push(part);
+        while self.receiver.has_work() {
+            match self.receiver.step()? {
+                ReceiveStep::More | ReceiveStep::PartConsumed => {}
+                ReceiveStep::Extent(number, block) => self.write_extent(disk, number, &block)?,
+                ReceiveStep::Done { manifest, extents } => {
+                    self.root.extents.retain(|extent| extents.binary_search(&extent.number).is_ok());
+                    self.root.manifest = manifest;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes an extent and reads it back, because this checkpoint may become the only copy of the state.
+    fn write_extent(&mut self, disk: &mut impl BlockingDisk, number: u64, block: &Block) -> Result<(), DiskFault> {
+        let (file, offset) = locate(self.next_slot, self.root.extent_bytes);
+        if self.page_files.insert(file) {
+            disk.create(file, 0)?;
+        }
+        disk.write(file, offset, block)?;
+        let mut read_back = BlockMut::zeroed(block.len());
+        disk.read(file, offset, read_back.bytes_mut())?;
+        if read_back.bytes() != &block[..] {
+            let reason = "the data differs from what was written".into();
+            return Err(DiskFault { operation: "read", file, offset, reason });
+        }
+        self.root.extents.push(Extent { number, checksum: checksum::hash64(block), slot: self.next_slot });
+        self.next_slot += 1;
+        Ok(())
+    }
+}
+
+/// Replaces a snapshot file in a data directory with a checkpoint. Releases 0.3.0 and 0.3.1 keep such a file from a restore or an
+/// import until their next checkpoint. After a crash, the snapshot is still there, or the checkpoint is complete.
+pub fn replace_snapshot_file(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    file: File,
+    base: Base,
+    extent_bytes: u64,
+) -> Result<(), ConvertError> {
+    let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
+    let mut conversion = Conversion::new(disk, base.index, extent_bytes)?;
+    conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
+    let root_file =
+        if let File::Snapshot(index) = file { File::AltSnapshot(index) } else { File::Snapshot(base.index) };
+    if disk.files()?.iter().any(|(name, _)| *name == root_file) {
+        disk.remove(root_file)?;
+    }
+    conversion.finish(disk, cluster, root_file, base)?;
+    Ok(disk.remove(file)?)
+}
+
+#[cfg(test)]
+mod tests;

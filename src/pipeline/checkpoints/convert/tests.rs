@@ -1,0 +1,84 @@
+//! Tests the conversion of a data directory that holds a snapshot instead of a checkpoint.
+
+use quorate_base::{BootCount, Chain, Epoch, Incarnation, MemberId, Membership, Nanos, NodeId};
+use quorate_journal::test_disk::TestDisk;
+use quorate_journal::{ExpectedOwner, OpenError, Params};
+use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
+use quorate_realms::{ApplyContext, Effects};
+use quorate_state::snapshot::EncodeStep;
+use quorate_state::{Command, Envelope, RealmId};
+
+use super::*;
+use crate::snapshot_files;
+
+const CLUSTER: ClusterId = ClusterId(7);
+const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), ticks: Nanos(0) };
+
+/// Returns a directory as release 0.3.1 restores it, and the digest of its state. The state has keys and a history.
+fn directory_with_snapshot(puts: u32) -> (TestDisk, u128) {
+    let (mut machine, mut disk) = (Machine::new(), TestDisk::default());
+    for n in 0..puts {
+        let put = Put { key: (n % 100).to_be_bytes().to_vec(), value: vec![n as u8; 200], ..Put::default() };
+        let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
+        let command = Command { envelope, payload: &Write { ops: vec![Op::Put(put)] }.encode() };
+        _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::default()).unwrap();
+    }
+    let mut encoder = machine.freeze(BASE.index);
+    let chunks = std::iter::from_fn(|| {
+        loop {
+            match encoder.advance(usize::MAX) {
+                EncodeStep::More => {}
+                EncodeStep::Chunk(block) => return Some(block),
+                EncodeStep::End => return None,
+            }
+        }
+    });
+    snapshot::write(&mut disk, CLUSTER, File::Snapshot(BASE.index), chunks, BASE).unwrap();
+    let member = (CLUSTER, MemberId { id: NodeId(1), incarnation: Incarnation(1) });
+    quorate_journal::format_at_base(&mut disk, member, Membership::with_voters(1), BootCount(0), BASE, &Params::tiny())
+        .unwrap();
+    (disk, machine.digest())
+}
+
+/// Scans the directory as a starting node does. Returns the digest of the newest usable checkpoint.
+fn start(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
+    let log = quorate_journal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
+    let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();
+    Ok(newest.map(|(base, root)| {
+        assert_eq!(base, BASE);
+        crate::checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf)).unwrap().digest()
+    }))
+}
+
+#[test]
+fn a_snapshot_becomes_a_checkpoint_with_the_same_state() {
+    for puts in [0, 10_000] {
+        let (mut disk, digest) = directory_with_snapshot(puts);
+        assert_eq!(start(&mut disk), Ok(Some(digest)));
+        assert!(!disk.files.contains_key(&File::Snapshot(BASE.index)));
+        let writes = disk.writes;
+        assert_eq!((start(&mut disk), disk.writes), (Ok(Some(digest)), writes), "the next start converts nothing");
+    }
+}
+
+#[test]
+fn a_crash_at_any_write_of_the_conversion_loses_nothing() {
+    let (original, digest) = directory_with_snapshot(150);
+    for writes_left in 1.. {
+        let mut disk = TestDisk { writes_left: Some(writes_left), ..original.clone() };
+        let is_complete = start(&mut disk).is_ok();
+        disk.writes_left = None;
+        assert_eq!(start(&mut disk), Ok(Some(digest)), "after {writes_left} writes");
+        if is_complete {
+            return assert!(writes_left > 5);
+        }
+    }
+}
+
+#[test]
+fn a_damaged_snapshot_is_kept_but_not_used() {
+    let (mut disk, _) = directory_with_snapshot(150);
+    disk.files.get_mut(&File::Snapshot(BASE.index)).unwrap()[5_000] ^= 1;
+    assert_eq!(start(&mut disk), Ok(None));
+    assert!(disk.files.contains_key(&File::Snapshot(BASE.index)));
+}

@@ -1,0 +1,230 @@
+//! Writes and removes the root files of checkpoints. Each file is written, read back, and then sealed. So the disk has returned
+//! every byte of a sealed file correctly at least once.
+//!
+//! A root is never written over another one for the same index, which may be the only copy of a state. The new one gets the other
+//! of two names, and the old one is removed once the new one is known to be good (`keep`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_base::ports::{Disk, DiskFault, File};
+use quorate_base::{Block, BlockMut, Build, ClusterId, Index, PAGE, checksum};
+use quorate_journal::message::Base;
+use quorate_journal::pages::Root;
+use quorate_journal::snapshot::{Trailer, encode_seal};
+
+use super::ops::{DiskOps, Op};
+
+/// An operation on a root file. The steps of a write are listed in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Removes a left-over file before it is created again.
+    RemoveStale,
+    Create,
+    Write,
+    Verify,
+    /// Truncates the file, which may be a longer file that was reused.
+    Truncate,
+    Seal,
+    VerifySeal,
+    /// Removes a file permanently.
+    Remove(File),
+}
+
+#[derive(Debug)]
+pub struct RootFiles {
+    cluster: ClusterId,
+    /// The valid file for each index. `new_files` holds the newly written files that replace these on `keep`.
+    files: BTreeMap<Index, File>,
+    new_files: BTreeMap<Index, File>,
+    /// The unused file of each index that had two files at startup.
+    duplicates: BTreeSet<File>,
+    writers: BTreeMap<Index, FileWriter>,
+    /// Files that are being removed. Their names are not reused until the removal completes.
+    pending_removals: BTreeSet<File>,
+    /// The last checkpoint failed because the disk was full.
+    is_disk_full: bool,
+}
+
+/// A root file that is being written. It always has exactly one operation in flight.
+#[derive(Debug)]
+struct FileWriter {
+    name: File,
+    /// The encoded root, padded to whole pages.
+    data: Block,
+    /// The seal and the trailer.
+    footer: Block,
+    /// The file is removed when the operation in flight completes. An earlier removal could let a late write land in the next
+    /// root, which may reuse the file.
+    is_aborted: bool,
+}
+
+impl RootFiles {
+    /// Starts tracking the existing `files`. If two have the same index, the last one is used, and the other may be overwritten.
+    pub fn new(cluster: ClusterId, files: Vec<File>) -> RootFiles {
+        let (mut by_index, mut duplicates) = (BTreeMap::new(), BTreeSet::new());
+        for file in files {
+            duplicates.extend(file.snapshot_index().and_then(|index| by_index.insert(index, file)));
+        }
+        RootFiles {
+            cluster,
+            files: by_index,
+            duplicates,
+            new_files: BTreeMap::new(),
+            writers: BTreeMap::new(),
+            pending_removals: BTreeSet::new(),
+            is_disk_full: false,
+        }
+    }
+
+    /// Whether the last checkpoint ran out of disk space.
+    pub fn is_disk_full(&self) -> bool {
+        self.is_disk_full
+    }
+
+    pub fn record_disk_full(&mut self, is_out_of_space: bool) {
+        self.is_disk_full |= is_out_of_space;
+    }
+
+    /// Describes the work in progress.
+    pub fn describe(&self) -> String {
+        format!("writing roots {:?}, removing {:?}", self.writers.keys(), self.pending_removals)
+    }
+
+    /// The newest file of this index.
+    pub fn file_for(&self, index: Index) -> File {
+        self.new_files.get(&index).or(self.files.get(&index)).copied().unwrap_or(File::Snapshot(index))
+    }
+
+    /// Returns whichever of the two file names for `index` the valid file does not use.
+    pub fn unused_name(&self, index: Index) -> File {
+        match self.files.get(&index) {
+            Some(File::Snapshot(_)) => File::AltSnapshot(index),
+            _ => File::Snapshot(index),
+        }
+    }
+
+    /// Keeps the newest file for this index, and removes the older one.
+    pub fn keep(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
+        let old = self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
+        let duplicates = self.duplicates.extract_if(.., |file| file.snapshot_index() == Some(index));
+        let old: Vec<File> = old.into_iter().chain(duplicates).collect();
+        old.into_iter().for_each(|name| self.remove_file(name, ops, disk));
+    }
+
+    /// Removes the newest file for this index, and keeps the older one.
+    pub fn discard(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
+        if let Some(writer) = self.writers.get_mut(&index) {
+            writer.is_aborted = true;
+        } else if let Some(name) = self.new_files.remove(&index) {
+            self.remove_file(name, ops, disk);
+        }
+    }
+
+    /// Removes all files of this index.
+    pub fn remove(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
+        self.discard(index, ops, disk);
+        self.keep(index, ops, disk);
+        if let Some(name) = self.files.remove(&index) {
+            self.remove_file(name, ops, disk);
+        }
+    }
+
+    fn remove_file(&mut self, name: File, ops: &mut DiskOps, disk: &mut impl Disk) {
+        self.pending_removals.insert(name);
+        let index = name.snapshot_index().expect("a root file has an index");
+        ops.remove(Op::Root(index, Step::Remove(name)), name, disk);
+    }
+
+    /// Whether a new file for this index can be started now. Aborts any earlier attempt, which must end first.
+    pub fn prepare_write(&mut self, index: Index) -> bool {
+        if let Some(writer) = self.writers.get_mut(&index) {
+            writer.is_aborted = true;
+            return false;
+        }
+        !self.pending_removals.contains(&self.unused_name(index))
+    }
+
+    /// Starts to write and seal `root`, and returns the name of its file. Call `prepare_write` first.
+    pub fn write(&mut self, base: Base, root: &Root, ops: &mut DiskOps, disk: &mut impl Disk) -> File {
+        let (index, name) = (base.index, self.unused_name(base.index));
+        let (data, seal) = (Block::from_slice(root.encode().padded()), encode_seal(&base));
+        let trailer = Trailer {
+            cluster: self.cluster,
+            index,
+            length: data.len() as u64,
+            seal_length: seal.len() as u64,
+            data_hash: checksum::hash128(&data),
+            seal_hash: checksum::hash128(&seal),
+            build: Build::current(),
+        };
+        let mut footer = BlockMut::with_capacity(seal.padded().len() + PAGE);
+        footer.extend(seal.padded());
+        footer.extend(&trailer.encode());
+        let writer = FileWriter { name, data, footer: footer.freeze(), is_aborted: false };
+        assert!(self.writers.insert(index, writer).is_none(), "the root at {index} is already being written");
+        if self.new_files.remove(&index).is_some() || self.duplicates.remove(&name) {
+            ops.remove(Op::Root(index, Step::RemoveStale), name, disk);
+        } else {
+            ops.create(Op::Root(index, Step::Create), name, 0, disk);
+        }
+        name
+    }
+
+    /// Handles a completed operation, and starts the next one. When the write of a root ends, returns whether the file is sealed
+    /// and intact. A failed write, for example on a full disk, fails only the checkpoint and not the log.
+    pub fn on_disk(
+        &mut self,
+        index: Index,
+        step: Step,
+        result: Result<Option<Block>, DiskFault>,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) -> Option<bool> {
+        if let Step::Remove(name) = step {
+            self.pending_removals.remove(&name);
+            return None; // A file that could not be removed is found at the next start.
+        }
+        let FileWriter { name, data, footer, is_aborted } = self.writers.get(&index)?;
+        let (name, length) = (*name, data.len() as u64);
+        let read_back = match result {
+            _ if *is_aborted => {
+                self.abandon(index, name, ops, disk);
+                return None;
+            }
+            Ok(block) => block,
+            Err(fault) => {
+                tracing::error!("{fault}; the checkpoint at {index} is abandoned, the log is kept");
+                self.is_disk_full |= fault.is_out_of_space();
+                self.abandon(index, name, ops, disk);
+                return Some(false);
+            }
+        };
+        let op = |step| Op::Root(index, step);
+        let matches = |written: &Block| read_back.as_deref() == Some(&written[..]);
+        match step {
+            Step::RemoveStale => ops.create(op(Step::Create), name, 0, disk),
+            Step::Create => ops.write_at(op(Step::Write), name, 0, data.clone(), disk),
+            Step::Write => ops.read(op(Step::Verify), name, 0, data.len(), disk),
+            Step::Verify if matches(data) => ops.truncate(op(Step::Truncate), name, length, disk),
+            Step::Verify => return self.finish(index, name, false),
+            Step::Truncate => ops.write_at(op(Step::Seal), name, length, footer.clone(), disk),
+            Step::Seal => ops.read(op(Step::VerifySeal), name, length, footer.len(), disk),
+            Step::VerifySeal => return self.finish(index, name, matches(footer)),
+            Step::Remove(_) => unreachable!("handled above"),
+        }
+        None
+    }
+
+    fn abandon(&mut self, index: Index, name: File, ops: &mut DiskOps, disk: &mut impl Disk) {
+        self.writers.remove(&index);
+        self.remove_file(name, ops, disk);
+    }
+
+    fn finish(&mut self, index: Index, name: File, is_intact: bool) -> Option<bool> {
+        self.is_disk_full &= !is_intact;
+        self.writers.remove(&index);
+        // A file that failed verification stays until it is discarded, and is never read.
+        self.new_files.insert(index, name);
+        Some(is_intact)
+    }
+}
