@@ -163,6 +163,11 @@ impl Log {
     }
 
     pub fn set_superblock(&mut self, superblock: Superblock) {
+        let (old, new) = (&self.superblock, &superblock);
+        assert_eq!(new.generation, old.generation + 1, "a generation of the superblock was skipped");
+        assert!(new.era >= old.era, "the era fell from {} to {}", old.era, new.era);
+        assert!(new.file_count >= old.file_count, "the superblock forgets segment files");
+        assert!(new.recycled_index <= new.hard_state.base.index, "the log is recycled above its base");
         self.superblock = superblock;
     }
 
@@ -243,8 +248,9 @@ impl Log {
     /// durable.
     pub fn append(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
         let header = *batch.header();
-        assert_eq!(header.index, self.last_index().next(), "batches are appended in order");
-        assert!(batch.block().len() <= self.params.batch_max(), "a batch must fit one segment");
+        assert_eq!(header.index, self.last_index().next(), "a batch would leave a gap in the log");
+        assert_eq!(header.cluster, self.cluster(), "batch {} belongs to another cluster", header.index);
+        assert!(batch.block().len() <= self.params.batch_max(), "batch {} does not fit a segment", header.index);
         if let Some(prev) = self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain)) {
             assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
         }
@@ -258,6 +264,8 @@ impl Log {
                 BatchLocation { file: segment.file, slot: STATE_SLOTS, page: self.params.header_slots }
             }
         };
+        assert!(location.slot >= STATE_SLOTS, "the frame of batch {} would overwrite a state frame", header.index);
+        assert!(location.page >= self.params.header_slots, "batch {} would overwrite frames", header.index);
         let slot = Slot { index: header.index, header: Some(header), state: SlotState::Present };
         self.entries.push_back(LogEntry { slot, location: Some(location) });
         self.recent_headers.push_back(Entry::new(&header, location));
@@ -323,6 +331,8 @@ impl Log {
 
     fn open_segment(&mut self, first_index: Index) -> Option<Segment> {
         let file = self.free_files.pop_front()?;
+        assert!(file < self.file_count, "the free segment file {file} was never created");
+        assert_eq!(self.segment_position(file), None, "the free segment file {file} is still in use");
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         Some(Segment { file, sequence, first_index, state_slot: 0 })
@@ -447,6 +457,7 @@ impl Log {
 
     /// Drops all batches: the log continues after `base`.
     pub fn restart(&mut self, base: Base) {
+        assert!(base.index >= self.start.index, "the log restarts at {}, below its start", base.index);
         self.entries.clear();
         self.start = base;
         self.durable = base.index;

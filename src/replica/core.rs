@@ -419,6 +419,7 @@ impl Replica {
     }
 
     pub(super) fn append(&mut self, batch: Batch) {
+        assert!(!self.disk.is_truncating(), "batch {} is appended during a truncation", batch.index());
         let is_config = batch.has_flag(quorate_journal::flag::CONFIG);
         self.log.push(batch.clone());
         self.effects.push(Effect::Store(StoreIn::Append { epoch: self.promised(), batch }));
@@ -427,6 +428,7 @@ impl Replica {
 
     /// Seals the commands in `builder` as the next batch of this leader's epoch.
     pub(super) fn seal(&self, builder: BatchBuilder, flags: u16, wall_ms: u64, ticks: Nanos) -> Batch {
+        assert!(self.is_leader(), "a node that does not lead creates a batch");
         let last = self.log.last_index();
         let prev = self.log.chain(last).expect("a leader's log has no unknown slots");
         let ticks = ticks.max(self.log.ticks());
@@ -434,11 +436,9 @@ impl Replica {
     }
 
     pub(super) fn truncate(&mut self, after: Index) {
-        assert!(
-            after >= self.commit,
-            "a truncation must not remove committed batches (commit {}, after {after})",
-            self.commit
-        );
+        assert!(after >= self.commit, "the log is truncated after {after}, below the commit index {}", self.commit);
+        assert!(after < self.log.last_index(), "the log is truncated after {after}, but has no later batch");
+        assert!(!self.is_leader(), "a leader truncates its own log");
         self.stats.truncations += 1;
         self.log.truncate(after);
         self.disk.begin_truncate(after);
@@ -448,6 +448,7 @@ impl Replica {
 
     pub(super) fn advance_commit(&mut self, commit: Index) {
         if commit > self.commit {
+            assert!(commit <= self.log.last_index(), "the commit index {commit} is beyond the log");
             self.commit = commit;
             self.abandon_obsolete_install();
             self.effects.push(Effect::Committed(commit));
@@ -473,6 +474,6 @@ impl Replica {
             self.superblock.begin_write(hard_state.config_index);
             self.effects.push(Effect::Store(StoreIn::SaveHardState(hard_state)));
         }
-        debug_assert_eq!(self.check_invariants(), Ok(()), "node {}", self.options.node_id);
+        self.assert_invariants();
     }
 }

@@ -207,6 +207,7 @@ impl Replica {
 
     /// Starts an election for the next epoch. The local vote counts, and the requests leave, only once the promise is durable.
     fn campaign(&mut self, now: Nanos, transfer: bool) {
+        assert!(!self.is_leader(), "a leader campaigns");
         let epoch = Epoch(self.promised().0 + 1);
         self.advance_epoch(now, epoch);
         let resolve_only = !self.can_lead() && !self.can_lead_stateless();

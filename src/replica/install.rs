@@ -321,6 +321,8 @@ impl Replica {
     pub fn on_log_reset(&mut self, now: Nanos) {
         let Some(install) = self.install.take() else { return };
         let base = install.base;
+        assert!(install.phase == Phase::ResettingLog, "the store reset the log before the snapshot was loaded");
+        assert!(base.index >= self.commit, "a log reset at {} drops batches that are committed", base.index);
         self.stats.installs += 1;
         self.mark_state_installed();
         let obsolete = self.older_snapshots(base.index);

@@ -80,8 +80,12 @@ pub enum ProposeError {
 
 impl Replica {
     pub(super) fn become_leader(&mut self, now: Nanos) {
-        assert!(self.log.first_unknown().is_none() && !self.disk.is_truncating());
-        assert!(self.promise.has_durable_vote_for(self.member_id()));
+        assert!(matches!(self.state, State::Candidate(_)), "a node leads without an election");
+        assert_eq!(self.log.first_unknown(), None, "a node leads although it has lost a batch");
+        assert!(!self.disk.is_truncating(), "a node leads during a truncation");
+        assert!(self.promise.has_durable_vote_for(self.member_id()), "a node leads before its own vote is durable");
+        let last_epoch = self.log.epoch(self.log.last_index());
+        assert!(last_epoch < Some(self.promised()), "the log already has a batch of the new leader's epoch");
         self.stats.last_led_epoch = self.promised();
         let next = self.log.last_index().next();
         self.peers.iter_mut().for_each(|peer| peer.reset(next, now));
@@ -309,6 +313,7 @@ impl Replica {
         // A later leader may still replace a batch of an older epoch, even if a majority has it. Such a batch therefore commits only
         // together with a batch of this epoch (Raft, section 5.4.2).
         if new_commit >= start_index && new_commit > self.commit {
+            assert_eq!(self.log.epoch(new_commit), Some(self.promised()), "batch {new_commit} is of an older epoch");
             self.advance_commit(new_commit);
             let State::Leader(state) = &mut self.state else { return };
             for (from, id) in std::mem::take(&mut state.deferred_reads) {

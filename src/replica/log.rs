@@ -138,9 +138,12 @@ impl Log {
 
     /// Appends a batch. The caller has checked that it continues the chain.
     pub fn push(&mut self, batch: Batch) {
-        assert_eq!(batch.index(), self.last_index().next(), "the log has no gaps");
+        assert_eq!(batch.index(), self.last_index().next(), "a batch would leave a gap in the log");
+        if let Some(epoch) = self.epoch(self.last_index()) {
+            assert!(batch.header().epoch >= epoch, "batch {} has an older epoch than its predecessor", batch.index());
+        }
         if let Some(chain) = self.chain(self.last_index()) {
-            assert_eq!(batch.header().prev, chain, "the log is one chain");
+            assert_eq!(batch.header().prev, chain, "batch {} does not continue the log", batch.index());
         }
         self.record_config(&batch);
         let bytes = memory_size(&batch);
@@ -173,7 +176,7 @@ impl Log {
 
     /// Drops all batches above `after`.
     pub fn truncate(&mut self, after: Index) {
-        assert!(after >= self.base.index, "a truncation must not go below the base");
+        assert!(after >= self.base.index, "the log is truncated after {after}, below its base {}", self.base.index);
         while self.last_index() > after {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
@@ -182,7 +185,7 @@ impl Log {
         self.torn.split_off(&after.next());
         self.repairing.split_off(&after.next());
         self.configs.retain(|&(config_index, _)| config_index <= after);
-        assert!(!self.configs.is_empty(), "the base's configuration is never truncated");
+        assert!(!self.configs.is_empty(), "a truncation removed the configuration of the base");
         self.evicted_index = self.evicted_index.min(after);
     }
 
@@ -249,6 +252,7 @@ impl Log {
 
     /// Marks a slot as unknown because its body is damaged. The header is kept.
     pub fn mark_unknown(&mut self, index: Index) {
+        assert!(self.slot(index).is_some(), "the damaged batch {index} is not in the log");
         self.unknown.insert(index);
         self.torn.remove(&index);
     }
@@ -315,13 +319,14 @@ impl Log {
 
     /// Marks a slot as being rewritten on disk.
     pub fn begin_repair(&mut self, index: Index) {
+        assert!(self.slot(index).is_some(), "the repaired batch {index} is not in the log");
         self.repairing.insert(index);
     }
 
     /// Fills an unknown slot with its recovered batch. The slot counts as durable only after `finish_repair`.
     pub fn resolve_unknown(&mut self, batch: &Batch) {
         let index = batch.index();
-        assert!(self.unknown.remove(&index), "only an unknown slot is resolved");
+        assert!(self.unknown.remove(&index), "batch {index} replaces a slot that is intact");
         self.torn.remove(&index);
         self.begin_repair(index);
         let slot = self.slot_mut(index).expect("an unknown slot is in the log");

@@ -181,6 +181,7 @@ impl Replica {
 
     /// Makes a verified snapshot the base of the log. Damaged slots that it covers no longer need repair.
     pub fn rebase(&mut self, now: Nanos, base: Base) {
+        assert!(self.snapshots().contains(&base), "the new base {} has no verified snapshot", base.index);
         let obsolete = self.older_snapshots(base.index);
         self.snapshots.remove_below(base.index);
         self.log.rebase(base);

@@ -63,6 +63,7 @@ impl ApplyFeed {
     }
 
     pub fn on_fetched(&mut self) {
+        assert!(self.fetches_in_flight > 0, "the store completed a read that was not requested");
         self.fetches_in_flight -= 1;
     }
 

@@ -140,6 +140,18 @@ impl Pages {
         (0..self.slot_count).rev().filter(|slot| !is_used[*slot as usize]).collect()
     }
 
+    /// Asserts that the new `extents` have overwritten neither each other nor an extent of a checkpoint that is still in use.
+    fn assert_slots_were_free(&self, extents: &[Extent]) {
+        let mut is_new = vec![false; self.slot_count as usize];
+        for &Extent { slot, .. } in extents {
+            assert!(!std::mem::replace(&mut is_new[slot as usize], true), "two extents were written to slot {slot}");
+        }
+        for root in self.live_roots.iter().filter_map(Weak::upgrade) {
+            let lost = root.extents.iter().find(|extent| is_new[extent.slot as usize]);
+            assert_eq!(lost, None, "an extent of checkpoint {} was overwritten", root.index);
+        }
+    }
+
     fn refresh_free_slots(&mut self) {
         if self.attempt.is_some() {
             self.free_slots = self.unused_slots();
@@ -203,6 +215,7 @@ impl Store {
             StoreIn::WriteExtent { index, number, block } => {
                 // If there is no matching attempt, the checkpoint has already failed.
                 let attempt = self.pages.attempt.as_mut().filter(|attempt| attempt.index == index)?;
+                assert_eq!(block.len() as u64, self.pages.extent_bytes, "extent {number} has the wrong size");
                 attempt.queue.push_back((number, block));
             }
             StoreIn::CheckpointRoot { base, extents, manifest } => {
@@ -231,6 +244,8 @@ impl Store {
     fn write_root(&mut self, base: Base, numbers: &[u64], manifest: Vec<u8>, disk: &mut impl Disk) {
         let (pages, index) = (&mut self.pages, base.index);
         let attempt = pages.attempt.take().expect("the caller has checked it");
+        assert!(attempt.queue.is_empty(), "the root of checkpoint {index} is written before its extents");
+        pages.assert_slots_were_free(&attempt.extents);
         let mut candidates = attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
         let extents = numbers.iter().map(|number| {
             *candidates
@@ -238,6 +253,10 @@ impl Store {
                 .expect("an extent is in the previous checkpoint, or was just written")
         });
         let root = Arc::new(Root { index, extent_bytes: pages.extent_bytes, extents: extents.collect(), manifest });
+        assert!(
+            root.extents.is_sorted_by(|a, b| a.number < b.number),
+            "the extents of checkpoint {index} are unsorted"
+        );
         pages.scrubber.unchecked.retain(|number| root.extent(*number).is_some());
         if !attempt.verify_writes {
             pages.scrubber.unchecked.extend(attempt.extents.iter().map(|extent| extent.number));
@@ -270,7 +289,7 @@ impl Store {
             let (number, block) = attempt.queue.pop_front().expect("checked above");
             let extent = Extent { number, checksum: checksum::hash64(&block), slot };
             attempt.extents.push(extent);
-            pages.busy_slots.insert(slot);
+            assert!(pages.busy_slots.insert(slot), "two writes to slot {slot} are in flight");
             self.ops.write_at(Op::Pages(Step::Write(attempt.attempt_id, extent)), file, offset, block, disk);
         }
         scrub_at
@@ -294,7 +313,7 @@ impl Store {
             }
         };
         let pages = &mut self.pages;
-        pages.busy_slots.remove(&extent.slot);
+        assert!(pages.busy_slots.remove(&extent.slot), "slot {} was released during its write", extent.slot);
         let Some(attempt) = pages.attempt.as_mut().filter(|attempt| attempt.attempt_id == attempt_id) else {
             return;
         };

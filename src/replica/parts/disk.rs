@@ -63,6 +63,8 @@ impl DiskState {
     }
 
     pub fn begin_truncate(&mut self, after: Index) {
+        assert_eq!(self.truncating, None, "a second truncation began before the first had ended");
+        assert!(after >= self.base, "the log is truncated after {after}, below the durable base {}", self.base);
         self.written = self.written.min(after);
         self.truncating = Some(after);
     }
@@ -74,7 +76,10 @@ impl DiskState {
 
     /// Records that the store has started an empty log after the snapshot at `base`.
     pub fn on_log_reset(&mut self, base: Index) {
-        (self.durable, self.written, self.base) = (base, base, base);
+        assert!(base >= self.base, "a log reset lowers the durable base from {} to {base}", self.base);
+        self.durable = base;
+        self.written = base;
+        self.base = base;
     }
 }
 

@@ -78,6 +78,7 @@ impl Promise {
     }
 
     pub fn defer_message(&mut self, to: NodeId, msg: Msg) {
+        assert!(!self.is_durable(), "a message waits for a promise that is already durable");
         self.deferred_messages.push((to, msg));
     }
 
@@ -87,12 +88,18 @@ impl Promise {
 
     /// The superblock now contains `hard_state`.
     pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
+        let (saved, (previous, previous_vote)) = (hard_state.promised, self.on_disk);
+        assert!(saved >= previous, "the durable epoch fell from {previous} to {saved}");
+        assert!(saved <= self.epoch, "epoch {saved} was saved, but only {} was promised", self.epoch);
+        if saved == previous && previous_vote.is_some() {
+            assert_eq!(hard_state.vote, previous_vote, "the durable vote of epoch {saved} changed");
+        }
         self.on_disk = (hard_state.promised, hard_state.vote);
     }
 
     /// Returns the deferred messages and the time at which the wait began. The promise must be durable.
     pub fn take_deferred(&mut self) -> (Vec<(NodeId, Msg)>, Option<Nanos>) {
-        debug_assert!(self.is_durable());
+        assert!(self.is_durable(), "messages leave before the promise is durable");
         (std::mem::take(&mut self.deferred_messages), self.pending_since.take())
     }
 }

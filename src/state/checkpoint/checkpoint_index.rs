@@ -88,7 +88,11 @@ impl ExtentUsage {
     }
 
     pub fn remove(&mut self, location: Location) {
-        self.update(location, |used_bytes, bytes| *used_bytes -= bytes).expect("a strip is listed while it is in use");
+        let release = |used_bytes: &mut u64, bytes| {
+            assert!(bytes <= *used_bytes, "a leaf is released twice: {location:?}");
+            *used_bytes -= bytes;
+        };
+        self.update(location, release).expect("an extent is listed while it is in use");
     }
 
     #[inline]

@@ -53,6 +53,9 @@ impl Appender {
 
     /// Drops the extents that have no live bytes, and returns the numbers of the rest.
     pub fn used_extents(&mut self) -> Vec<u64> {
+        assert!(self.extent.is_empty() && self.full_extents.is_empty(), "a checkpoint ends with unwritten extents");
+        let overfull = self.usage.extents.iter().find(|(_, used)| *used > self.usage.extent_bytes);
+        assert_eq!(overfull, None, "an extent has more live bytes than it can hold");
         self.usage.extents.retain(|(_, used)| *used > 0);
         self.usage.extents.iter().map(|extent| extent.0).collect()
     }

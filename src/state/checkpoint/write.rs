@@ -104,7 +104,8 @@ impl CheckpointWriter {
         index: u64,
         disk_limit: u64,
     ) -> CheckpointWriter {
-        assert!(!checkpoint.is_merging() && !parts.is_busy(), "a checkpoint begins too early");
+        assert!(!checkpoint.is_merging(), "a checkpoint begins before its index is complete");
+        assert!(!parts.is_busy(), "a checkpoint begins during a command");
         let (tables, generation) = (parts.tables(), checkpoint.generation);
         checkpoint.generation += 1;
         let mut manifest = Manifest { parts: Vec::new(), ..checkpoint.manifest.clone() };
@@ -170,6 +171,8 @@ impl CheckpointWriter {
                 Phase::Blocks => self.write_block(),
                 Phase::Index => self.write_index_chunk(checkpoint),
                 Phase::Done => {
+                    assert!(self.leaves.is_empty(), "a checkpoint ends with unwritten leaves");
+                    assert!(self.blocks.is_empty(), "a checkpoint ends with unwritten history");
                     self.manifest.next_extent = self.stream.next_extent;
                     return WriteStep::Done { manifest: self.manifest.encode(), extents: self.stream.used_extents() };
                 }
@@ -181,6 +184,8 @@ impl CheckpointWriter {
     /// Makes this checkpoint the basis of the next one. Call this only after the checkpoint is durable.
     pub fn commit(self, checkpoint: &mut CheckpointIndex) {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
+        assert_eq!(checkpoint.generation, self.generation + 1, "another checkpoint began before this one ended");
+        assert!(self.manifest.next_extent >= checkpoint.manifest.next_extent, "extent numbers would be reused");
         checkpoint.saved_generations = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
         checkpoint.stale_keys.clear();
         let is_used = |number: &u64| self.stream.usage.extents.binary_search_by_key(number, |extent| extent.0).is_ok();
@@ -191,6 +196,7 @@ impl CheckpointWriter {
 
     /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for the next checkpoint.
     pub fn abandon(self, checkpoint: &mut CheckpointIndex) {
+        assert!(checkpoint.undo.is_empty(), "two checkpoints are rolled back at once");
         checkpoint.undo = self.undo;
     }
 
