@@ -74,3 +74,8 @@ pub use quorate_protocol::reply::Status;
 pub use quorate_tls::TlsError;
 pub use responses::{Deleted, Kv, Lease, Outcome, Ranged, Totals};
 pub use watch::{Change, Changes, WatchId};
+
+/// Compiles the example in the project's README.md.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+struct Readme;

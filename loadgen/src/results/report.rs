@@ -3,6 +3,7 @@
 
 mod axis;
 mod folder;
+mod headlines;
 mod index;
 mod plot;
 mod site;

@@ -158,11 +158,10 @@ fn generated_site_is_self_contained() {
 #[test]
 fn a_check_finds_a_stale_chart_of_the_readme() {
     let project = project();
-    let (dir, readme) = (project.path(), project.path().join("README.md"));
-    write(&readme, "<!-- charts: made by `loadgen report --claims results` -->\n<!-- end of charts -->\n");
+    let (dir, readme) = (project.path(), project.path().join("results/README.md"));
     assert!(report(dir, &["--claims", "results"]).status.success());
     let text = fs::read_to_string(&readme).expect("there");
-    assert_eq!(between(&text, "src=\"", "\""), ["results/latency.svg", "results/failover.svg"]);
+    assert_eq!(between(&text, "src=\"", "\""), ["latency.svg", "failover.svg"]);
     assert!(report(dir, &["--claims", "--check", "results"]).status.success());
 
     let chart = dir.join("results/failover.svg");

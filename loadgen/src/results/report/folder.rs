@@ -55,9 +55,6 @@ pub struct Claim {
     pub worst: Option<f64>,
     /// A more ambitious target.
     pub aim: Option<f64>,
-    /// Whether the claim appears in the project's README.md.
-    #[serde(default)]
-    pub headline: bool,
 }
 
 #[derive(Clone, Debug)]

@@ -59,7 +59,7 @@ fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Fig
     candidates().find(|(_, figure)| figure.is_representative).or_else(|| candidates().next())
 }
 
-/// The charts of the project's README.md: file name, title and SVG.
+/// The charts of `results/README.md`: file name, title and SVG.
 pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)> {
     let sections: Vec<Section> = folders.iter().map(Section::from_folder).collect();
     let chart = |topic: Topic| {

@@ -1,0 +1,81 @@
+//! The figures in the project's README.md. `headlines.json` in the parent of all results folders selects them.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::Deserialize;
+
+use super::folder::{ResultsFolder, Summary};
+use super::tables::{describe_hardware, format_number};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Headlines {
+    /// Sentences for the top of `results/README.md`, below the charts.
+    pub notes: Vec<String>,
+    rows: Vec<Row>,
+}
+
+/// One metric of one workload, for the first two systems of a folder: quorate and its rival.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Row {
+    what: String,
+    folder: String,
+    workload: String,
+    /// The metric's field in `result.json`.
+    metric: String,
+    unit: String,
+    /// Converts the metric to `unit`.
+    divisor: Option<f64>,
+    rival: String,
+}
+
+impl Headlines {
+    /// Reads `headlines.json` in `dir`. Without that file there are no headlines.
+    pub fn read(dir: &Path) -> Result<Headlines> {
+        let path = dir.join("headlines.json");
+        if !path.exists() {
+            return Ok(Headlines::default());
+        }
+        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
+    }
+
+    /// Formats the medians as a table, followed by the machines on which they were measured.
+    pub fn table(&self, folders: &[ResultsFolder]) -> Result<String> {
+        let mut text = "| measurement | quorate | rival | |\n|---|--:|--:|---|\n".to_string();
+        let mut machines = BTreeSet::new();
+        for row in &self.rows {
+            let folder = folders.iter().find(|folder| folder.path.ends_with(&row.folder));
+            let folder =
+                folder.with_context(|| format!("headlines.json names {}, which does not exist", row.folder))?;
+            let (ours, theirs) = (row.median(folder, 0)?, row.median(folder, 1)?);
+            let link = format!("results/{}/README.md#{}", row.folder, row.workload);
+            writeln!(text, "| [{}]({link}) | {ours} | {theirs} | {} |", row.what, row.rival)?;
+            machines.insert(describe_hardware(&folder.env));
+        }
+        for machine in machines {
+            writeln!(text, "\nMachine: {machine}.")?;
+        }
+        Ok(text)
+    }
+}
+
+impl Row {
+    /// Formats the median over the rounds of the folder's system at this position.
+    fn median(&self, folder: &ResultsFolder, system: usize) -> Result<String> {
+        let cell = folder.series.systems.get(system).and_then(|system| folder.cell(&self.workload, system));
+        let summary = cell.and_then(|cell| Summary::from_values(&cell.metric_values(&self.metric)));
+        let summary = summary.with_context(|| {
+            format!(
+                "{} has no `{}` of `{}` for two systems; correct headlines.json",
+                self.folder, self.metric, self.workload
+            )
+        })?;
+        Ok(format!("{} {}", format_number(summary.median / self.divisor.unwrap_or(1.0)), self.unit))
+    }
+}
