@@ -7,17 +7,14 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use quorate_tls::Socket;
 use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{bytes_field, put_bytes};
+use quorate_wire::etcd::{AuthenticateResponse, PutRequest, RangeResponse, rpc};
+use quorate_wire::protobuf::Message;
 
 use crate::TlsConfig;
 
-pub const PUT: &str = "/etcdserverpb.KV/Put";
-pub const RANGE: &str = "/etcdserverpb.KV/Range";
-pub const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
-
-const LOGIN_RESPONSE_TOKEN: u64 = 2;
-const RANGE_RESPONSE_KVS: u64 = 2;
-const KEY_VALUE_VALUE: u64 = 5;
+pub const PUT: &str = rpc::PUT.path;
+pub const RANGE: &str = rpc::RANGE.path;
+pub const LOGIN: &str = rpc::AUTHENTICATE.path;
 
 /// The timeout for one response.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,7 +48,7 @@ impl EtcdClient {
         loop {
             let count = self.socket.read(&mut buffer)?;
             ensure!(count > 0, "the server closed the connection");
-            let events = self.grpc.receive(&buffer[..count], &mut out).map_err(|error| anyhow!("{error}"))?;
+            let events = self.grpc.receive(&buffer[..count], &mut out)?;
             self.socket.write_all(&std::mem::take(&mut out))?;
             for event in events {
                 match event {
@@ -66,7 +63,7 @@ impl EtcdClient {
 
     pub fn log_in(&mut self, name: &str, password: &str) -> Result<()> {
         let response = self.call(LOGIN, &encode_pair(name.as_bytes(), password.as_bytes()))?;
-        self.grpc.token = bytes_field(&response, LOGIN_RESPONSE_TOKEN).to_vec();
+        self.grpc.token = AuthenticateResponse::decode(&response[..])?.token.into();
         Ok(())
     }
 
@@ -77,14 +74,11 @@ impl EtcdClient {
     /// Reads a key linearizably. Returns an empty vector if the key does not exist.
     pub fn get(&mut self, key: &[u8]) -> Result<Vec<u8>> {
         let response = self.call(RANGE, &encode_pair(key, b""))?;
-        Ok(bytes_field(bytes_field(&response, RANGE_RESPONSE_KVS), KEY_VALUE_VALUE).to_vec())
+        Ok(RangeResponse::decode(&response[..])?.kvs.pop().unwrap_or_default().value)
     }
 }
 
-/// Encodes a message with the fields 1 and 2, such as a key and its value.
+/// Encodes a put. The bytes are also valid for other requests that begin with two strings, such as a range or a login.
 pub fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
-    let mut message = Vec::new();
-    put_bytes(&mut message, 1, first);
-    put_bytes(&mut message, 2, second);
-    message
+    PutRequest { key: first.into(), value: second.into(), ..PutRequest::default() }.encode_to_vec()
 }

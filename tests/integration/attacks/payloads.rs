@@ -10,9 +10,10 @@ use flate2::write::GzEncoder;
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
 use quorate_wire::client::GrpcClient;
+use quorate_wire::etcd::{RangeRequest, SortTarget};
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::put_number;
+use quorate_wire::protobuf::Message;
 use serde_json::json;
 use testkit::connection::consul_request;
 use testkit::etcd::{LOGIN, PUT, RANGE, encode_pair};
@@ -127,9 +128,9 @@ fn etcd_attacks(token: &[u8]) -> AttackSpecs {
     let watches = streams(token, "/etcdserverpb.Watch/Watch", 1, |grpc, out, stream| {
         (0..10_000).for_each(|_| grpc.write_message(out, stream, &watch, false));
     });
-    let mut sorted_range = encode_pair(b"big/", b"big0");
-    put_number(&mut sorted_range, 3, 1); // The limit.
-    put_number(&mut sorted_range, 6, 3); // Sort by the revision of the last change.
+    let (key, range_end, sort_target) = ("big/".into(), "big0".into(), SortTarget::Mod.into());
+    let sorted_range =
+        RangeRequest { key, range_end, limit: 1, sort_target, ..RangeRequest::default() }.encode_to_vec();
     vec![
         ("huge login", 5, compressed_calls(b"", LOGIN, 1, &encode_pair(&huge_value, b""))),
         ("long role name", 5, calls(token, "/etcdserverpb.Auth/RoleAdd", 1, &encode_pair(&huge_value[..33_000], b""))),
