@@ -89,7 +89,7 @@ fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
     });
     let measurement = crate::load::run::run(&plan, history.as_ref(), &mut progress);
     progress.clear();
-    let mut measurement = crate::load::run::Measurement { ceiling, ..measurement? };
+    let mut measurement = crate::load::measurement::Measurement { ceiling, ..measurement? };
     let report = history.as_ref().and_then(|path| {
         let result = check_history(path, &measurement.history, args.history.is_some());
         // If the history cannot be loaded, report the measurements anyway, with a note.
@@ -149,7 +149,7 @@ fn job_command(
     args: &args::RunArgs,
     plan: &Plan,
     job: crate::types::Job,
-    ceiling: Option<crate::load::ceiling::Ceiling>,
+    ceiling: Option<crate::load::measurement::Ceiling>,
 ) -> Result<Exit, Failure> {
     if args.check || args.fault.fault_at.is_some() {
         return Err(anyhow!("this workload supports neither --check nor --fault-at")).or_exit(Exit::Usage);

@@ -30,8 +30,8 @@ use serde_json::{Map, Value, json};
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::cluster::procfs::{self, MachineStats, Usage};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, consul::ConsulClient, etcd::EtcdClient, native::NativeClient, zk::ZkClient};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
 use crate::types::Job;

@@ -3,7 +3,10 @@
 pub mod aggregator;
 pub mod ceiling;
 pub mod engine;
+pub mod error;
 pub mod fault;
+pub mod measurement;
+pub mod observer;
 pub mod packed;
 pub mod pool;
 pub mod probe;
@@ -11,6 +14,7 @@ pub mod progress;
 pub mod record;
 pub mod recorder;
 pub mod run;
+pub mod shared;
 pub mod source;
 pub mod subprocess;
 pub mod watchers;

@@ -19,8 +19,8 @@ use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer}
 use serde_json::Value;
 
 use crate::cluster::procfs::Usage;
+use crate::load::measurement::Measurement;
 use crate::load::packed::PackedHistograms;
-use crate::load::run::Measurement;
 use crate::plan::Plan;
 use crate::results::redact::PathRedactor;
 

@@ -14,9 +14,9 @@ mod limits;
 use std::sync::Arc;
 
 pub use admin::{ConnectionInfo, ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
+pub use connections::AcceptedConnection;
 use connections::Connections;
 pub use counters::Counters;
-pub use doors::AcceptedConnection;
 pub use limits::ConnectionLimits;
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
@@ -157,7 +157,7 @@ impl Edge {
 
     /// Latencies from parsing a request to its reply: writes, linearizable reads and local reads of each door.
     pub fn latencies(&self) -> Vec<OpLatency> {
-        let doors = NAMES.iter().copied().chain(["gone"]).zip(&self.latencies);
+        let doors = NAMES.iter().copied().chain(["closed"]).zip(&self.latencies);
         let door_latencies = |(door, recorders): (&'static str, &[LatencyRecorder; OP_NAMES.len()])| {
             let op_latency = |(op, recorder): (&'static str, &LatencyRecorder)| OpLatency {
                 door,

@@ -4,6 +4,7 @@ mod child;
 pub mod corpus;
 mod execution;
 mod finding;
+mod measurement;
 mod population;
 mod program;
 mod recording;

@@ -7,6 +7,7 @@ mod expiry;
 pub mod fixture;
 mod owner;
 mod protocols;
+pub mod roles;
 mod search;
 mod secrets;
 mod state;

@@ -11,7 +11,8 @@ use testkit::counters::Clients;
 use crate::cluster::Port;
 use crate::cluster::processes::ProcessCluster;
 use crate::cost::corpus;
-use crate::permissions::fixture::{self, Role};
+use crate::permissions::fixture;
+use crate::permissions::roles::Role;
 use crate::permissions::{Coverage, MEMBERS, Scanner, Search, should_stop};
 
 /// After a member is killed, errors and latencies do not count for this long.

@@ -19,9 +19,11 @@ use servers::ServerMonitor;
 use verdict::Findings;
 
 use crate::cluster::systems::ProgramPaths;
+use crate::load::observer::RunObserver;
 use crate::load::pool::{consul, etcd, native, zk};
 use crate::load::record::Stats;
-use crate::load::run::{self, RunObserver};
+use crate::load::run;
+use crate::load::shared;
 use crate::plan::args::{LoadArgs, TargetArgs};
 use crate::plan::{Phase, Plan};
 use crate::results::{self, output};
@@ -167,7 +169,7 @@ impl AttackThread {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
         let thread = thread::spawn(move || {
-            let should_stop = || stop_flag.load(Ordering::Relaxed) || run::stop_flag().load(Ordering::Relaxed);
+            let should_stop = || stop_flag.load(Ordering::Relaxed) || shared::stop_flag().load(Ordering::Relaxed);
             match config.target {
                 Protocol::Zk => Attacker::<zk::ZkClient>::run(config, should_stop),
                 Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),

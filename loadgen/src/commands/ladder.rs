@@ -11,7 +11,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::clock::MILLI;
-use crate::load::run::{self, RunError, RunObserver};
+use crate::load::error::RunError;
+use crate::load::measurement::Measurement;
+use crate::load::observer::RunObserver;
+use crate::load::run;
 use crate::plan::Plan;
 use crate::results;
 use crate::results::output;
@@ -82,7 +85,7 @@ pub fn find_max_rate(
     let closed_json = output::run_json(plan, &closed_loop, None);
     let mut steps: Vec<RateStep> = Vec::new();
     let mut index = 0;
-    let mut store = |plan: &Plan, measurement: &run::Measurement, json: &Value, name: &str| -> Option<String> {
+    let mut store = |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
         index += 1;
         let dir = dir?.join("steps").join(format!("{index:02}-{name}"));
         results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))

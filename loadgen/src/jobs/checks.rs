@@ -8,10 +8,10 @@ use serde_json::Map;
 use super::leases::renew_on_schedule;
 use super::{JobContext, JobResult, SESSION_MS};
 use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::consul::ConsulRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 
 /// The TTL of a check. A check is renewed three times per TTL.

@@ -6,9 +6,9 @@ use hdrhistogram::Histogram;
 
 use super::{CONNECT_TIMEOUT, NODE_EXISTS, local_error};
 use crate::clock::{Clock, MILLI};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ClientSettings, Event, Request};
 use crate::load::record::{code_name, histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::types::Protocol;
 

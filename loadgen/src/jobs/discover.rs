@@ -5,9 +5,9 @@ use serde_json::{Map, Value};
 
 use super::{JobContext, JobResult, UsageMeter};
 use crate::clock::{SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
 use crate::types::Protocol;

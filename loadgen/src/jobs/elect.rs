@@ -7,9 +7,9 @@ use serde_json::Map;
 
 use super::{JobContext, JobResult, UsageMeter, median, millis};
 use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::types::Protocol;
 

@@ -6,8 +6,8 @@ use serde_json::Map;
 use super::background::BackgroundWriter;
 use super::{JobContext, JobResult, UsageMeter, millis};
 use crate::clock::{MILLI, SECOND};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 
 const EPHEMERALS_PER_SESSION: usize = 10;

@@ -9,10 +9,10 @@ use serde_json::Map;
 use super::leases::Leases;
 use super::{JobContext, JobResult, SESSION_MS};
 use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::etcd::requests::EtcdRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 
 const TTL_S: u64 = 5;

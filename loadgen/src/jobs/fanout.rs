@@ -7,9 +7,9 @@ use serde_json::Map;
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter, median, millis};
 use crate::clock::{MILLI, SECOND};
 use crate::cluster::procfs;
+use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 
 const WATCH_TIMEOUT: u64 = 60 * SECOND;

@@ -5,10 +5,10 @@ use serde_json::Map;
 use super::fanout::{measure_fanout, memory_mb};
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::{SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::consul::ConsulRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Request};
 use crate::load::record::histogram;
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 

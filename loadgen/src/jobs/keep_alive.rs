@@ -4,9 +4,9 @@ use serde_json::Map;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::SECOND;
+use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 

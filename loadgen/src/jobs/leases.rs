@@ -7,10 +7,10 @@ use serde_json::Map;
 use super::background::BackgroundWriter;
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter, millis};
 use crate::clock::{SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::etcd::requests::EtcdRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 

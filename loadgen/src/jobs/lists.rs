@@ -5,10 +5,10 @@ use serde_json::{Map, Value};
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::SECOND;
+use crate::load::error::RunError;
 use crate::load::pool::etcd::requests::EtcdRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::plan::workload::Scale;
 use crate::results::output::{histogram_json, round};

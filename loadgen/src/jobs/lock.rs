@@ -5,9 +5,9 @@ use serde_json::Map;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::{SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 

@@ -17,9 +17,9 @@ pub use txn::TxnWorkload;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::SECOND;
+use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, Event};
 use crate::load::record::{code_name, histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
 

@@ -5,9 +5,9 @@ use serde_json::{Map, Value};
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::{SECOND, unique_run_id};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::histogram;
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
 use crate::types::Protocol;

@@ -10,10 +10,12 @@ use serde_json::{Map, Value};
 
 use super::{JobResult, millis};
 use crate::clock::{Clock, SECOND};
+use crate::load::error::RunError;
 use crate::load::fault;
+use crate::load::observer::NoopObserver;
 use crate::load::probe;
 use crate::load::record::histogram;
-use crate::load::run::{self, NoopObserver, RunError};
+use crate::load::run;
 use crate::plan::Plan;
 
 const TIMEOUT: u64 = 300 * SECOND;

@@ -7,9 +7,9 @@ use serde_json::Map;
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter, millis};
 use crate::clock::SECOND;
 use crate::cluster::leader::find_leader;
+use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 
 const TAG_KEEP_ALIVE: u32 = 1;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
 
 use crate::clock::SECOND;
+use crate::load::observer::RunObserver;
 use crate::load::packed::PackedHistograms;
 use crate::load::record::Stats;
 use crate::load::recorder::Tick;
-use crate::load::run::RunObserver;
 use crate::plan::Plan;
 
 /// The summary of one second of the measurement window.

@@ -4,23 +4,15 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use serde::Serialize;
-
-use crate::load::run::{self, NoopObserver, RunError};
+use crate::load::error::RunError;
+use crate::load::measurement::Ceiling;
+use crate::load::observer::NoopObserver;
+use crate::load::run;
 use crate::plan::{self, Plan};
 use crate::types::Job;
 
 /// A result above this fraction of the ceiling is marked as client-bound.
 pub const CLIENT_BOUND_FRACTION: f64 = 0.5;
-
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct Ceiling {
-    pub ops_per_s: f64,
-    pub p99_us: f64,
-    pub client_cpu_us_per_op: f64,
-    pub null_cpu_us_per_op: f64,
-    pub secs: u64,
-}
 
 /// A null server process, which is killed on drop.
 struct NullServer(Child);

@@ -3,8 +3,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use crate::load::observer::RunObserver;
 use crate::load::record::Stats;
-use crate::load::run::RunObserver;
 use crate::plan::Plan;
 
 /// The interval between progress lines when stderr is not a terminal. It keeps log files short.

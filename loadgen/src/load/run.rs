@@ -1,31 +1,30 @@
 //! Coordinates one run: connect, preload the keys, warm up, measure, and wait for late responses.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Barrier, Mutex, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 
 use anyhow::{Result, anyhow};
-use serde::{Deserialize, Serialize};
-use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::check::history::HistoryWriter;
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::cluster::leader::find_leader;
 use crate::cluster::procfs::{self, MachineStats, Usage};
-use crate::load::aggregator::{Aggregator, SecondStats};
-use crate::load::ceiling::Ceiling;
+use crate::load::aggregator::Aggregator;
+use crate::load::error::RunError;
 use crate::load::fault;
-use crate::load::packed::PackedHistograms;
+use crate::load::measurement::Measurement;
+use crate::load::observer::RunObserver;
 use crate::load::probe;
-use crate::load::record::{GapTracker, Stats};
-use crate::load::recorder::{Recorder, Tick};
+use crate::load::record::GapTracker;
+use crate::load::recorder::Tick;
+use crate::load::shared::{Shared, stop_flag};
 use crate::load::subprocess::ProcessPool;
-use crate::load::watchers::{WatcherPool, WatcherStats};
-use crate::load::worker::{SETUP_STEPS, Worker};
+use crate::load::watchers::WatcherPool;
+use crate::load::worker::{SETUP_STEPS, run_worker};
 use crate::plan::Plan;
-use crate::types::{Exit, Failure, Protocol, ServerSelection};
+use crate::types::{Protocol, ServerSelection};
 use crate::wire::Driver;
 use crate::wire::consul::ConsulDriver;
 use crate::wire::dns::DnsDriver;
@@ -33,159 +32,11 @@ use crate::wire::etcd::EtcdDriver;
 use crate::wire::native::NativeDriver;
 use crate::wire::zk::ZkDriver;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub enum RunError {
-    Connect(String),
-    Prepare(String),
-    /// A failure on this machine, for example of a file or of epoll.
-    Local(String),
-}
-
-impl RunError {
-    pub fn local(error: anyhow::Error) -> RunError {
-        RunError::Local(format!("{error:#}"))
-    }
-
-    pub fn into_message(self) -> String {
-        match self {
-            RunError::Connect(message) | RunError::Prepare(message) | RunError::Local(message) => message,
-        }
-    }
-}
-
-impl From<RunError> for Failure {
-    fn from(error: RunError) -> Failure {
-        match error {
-            RunError::Connect(message) | RunError::Prepare(message) => {
-                Failure { exit: Exit::CannotConnect, error: anyhow!(message) }
-            }
-            RunError::Local(message) => Failure { exit: Exit::Partial, error: anyhow!(message) },
-        }
-    }
-}
-
-/// Returns the flag that SIGINT and SIGTERM set. The run then ends early and keeps its measurements. A second signal exits
-/// immediately.
-pub fn stop_flag() -> Arc<AtomicBool> {
-    static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
-    let install_handlers = || {
-        let flag = Arc::new(AtomicBool::new(false));
-        for signal in [SIGINT, SIGTERM] {
-            // If signals cannot be caught, they end the program as usual.
-            let _ = signal_hook::flag::register_conditional_shutdown(signal, 130, flag.clone());
-            let _ = signal_hook::flag::register(signal, flag.clone());
-        }
-        flag
-    };
-    FLAG.get_or_init(install_handlers).clone()
-}
-
 /// Sleeps until `deadline`, or until the run is stopped.
 fn sleep(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
     while clock.now() < deadline && !is_stopped() {
         clock.sleep_until(deadline.min(clock.now() + 50 * MILLI));
     }
-}
-
-#[derive(Debug)]
-pub struct Measurement {
-    /// The length of the measurement window.
-    pub secs: f64,
-    pub total: Stats,
-    /// The statistics of each phase of the plan.
-    pub phases: Vec<Stats>,
-    pub series: Vec<SecondStats>,
-    /// Each second's histograms. The last entry holds the operations that ended after the window.
-    pub histograms: Vec<(u64, PackedHistograms)>,
-    /// The longest time without an acknowledged write, or `None` for a read-only workload.
-    pub max_gap: Option<u64>,
-    /// The start of the longest gap, relative to the start of the window.
-    pub max_gap_start: u64,
-    /// All long intervals without an acknowledged write. Recorded only if a fault is injected.
-    pub write_gaps: Vec<(u64, u64)>,
-    /// Each server's pid and its resource usage at the start and the end of the window.
-    pub servers: Vec<(u32, Usage, Usage)>,
-    /// The summed resource usage of all servers, sampled once per second.
-    pub server_series: Vec<Usage>,
-    pub client_cpu_us: u64,
-    /// The use of the servers' disk and the loopback interface, by all processes of the machine.
-    pub machine: MachineStats,
-    /// The per-second breakdown of `machine`.
-    pub machine_series: Vec<MachineStats>,
-    /// The fault that was injected, or why that failed.
-    pub fault: Option<Result<fault::FaultReport>>,
-    /// The watchers' statistics, if the plan has watchers.
-    pub watcher_stats: Option<WatcherStats>,
-    pub ceiling: Option<Ceiling>,
-    /// The history files, one per thread.
-    pub history: Vec<PathBuf>,
-    /// The last failure of a connection.
-    pub last_error: Option<String>,
-    /// The reasons why the result is incomplete, if any.
-    pub notes: Vec<String>,
-}
-
-/// State that the threads of a run share.
-pub struct Shared {
-    barrier: Barrier,
-    failed: AtomicBool,
-    pub error: Mutex<Option<RunError>>,
-    /// When the warm-up begins.
-    pub origin: AtomicU64,
-    pub stop: Arc<AtomicBool>,
-    pub last_error: Mutex<Option<String>>,
-    pub notes: Mutex<Vec<String>>,
-}
-
-impl Shared {
-    pub fn new(participants: usize, stop: Arc<AtomicBool>) -> Shared {
-        Shared {
-            barrier: Barrier::new(participants),
-            failed: AtomicBool::new(false),
-            error: Mutex::new(None),
-            origin: AtomicU64::new(0),
-            stop,
-            last_error: Mutex::new(None),
-            notes: Mutex::new(Vec::new()),
-        }
-    }
-
-    /// Waits until all participants have finished a step. Returns false if any of them failed, in which case all must stop.
-    pub fn finish_step(&self, result: Result<(), RunError>) -> bool {
-        self.finish_step_with(result, |_| Ok(()))
-    }
-
-    /// Like `finish_step`, but calls `on_all_arrived` once all participants have arrived. The callback can still fail the step. A
-    /// child process uses it to synchronize with its parent.
-    pub fn finish_step_with(
-        &self,
-        result: Result<(), RunError>,
-        on_all_arrived: impl FnOnce(bool) -> Result<(), RunError>,
-    ) -> bool {
-        self.record_error(result);
-        self.barrier.wait();
-        self.record_error(on_all_arrived(!self.failed.load(Ordering::SeqCst)));
-        self.barrier.wait();
-        let should_continue = !self.failed.load(Ordering::SeqCst);
-        self.barrier.wait(); // No participant may fail the next step until all have read the flag.
-        should_continue
-    }
-
-    fn record_error(&self, result: Result<(), RunError>) {
-        if let Err(error) = result {
-            self.error.lock().expect("not poisoned").get_or_insert(error);
-            self.failed.store(true, Ordering::SeqCst);
-        }
-    }
-
-    pub fn add_note(&self, note: String) {
-        self.notes.lock().expect("not poisoned").push(note);
-    }
-}
-
-/// Receives the statistics of each second of a run, for example to display progress.
-pub trait RunObserver {
-    fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats);
 }
 
 /// Restricts `plan.servers` to the leader or to the followers, if the plan requests that.
@@ -196,13 +47,6 @@ pub fn choose_servers(mut plan: Plan) -> Result<Plan> {
         plan.servers.retain(|&address| (address == leader) == (plan.spread == ServerSelection::Leader));
     }
     Ok(plan)
-}
-
-/// An observer that ignores the statistics.
-pub struct NoopObserver;
-
-impl RunObserver for NoopObserver {
-    fn on_second(&mut self, _plan: &Plan, _elapsed_secs: u64, _stats: &Stats) {}
 }
 
 /// Runs the plan. If `history` is given, each thread records its history in a file derived from that path.
@@ -258,29 +102,6 @@ fn run_with<D: Driver>(
         let error = shared.error.lock().expect("not poisoned").take();
         error.unwrap_or_else(|| RunError::Local("a load thread ended early".into()))
     })
-}
-
-/// Runs one load thread to completion. `thread` is its index among the threads of all processes.
-pub fn run_worker<D: Driver>(
-    plan: &Plan,
-    history: Option<&PathBuf>,
-    clock: Clock,
-    thread: usize,
-    gap_tracker: Arc<GapTracker>,
-    tick_tx: Sender<Tick>,
-    shared: &Shared,
-) {
-    let history_writer = history.map(|path| path.with_extension(format!("part{thread}"))).map(|path| {
-        HistoryWriter::create(&path, plan.read_mode)
-            .map_err(|error| RunError::Local(format!("{}: {error}", path.display())))
-    });
-    let (history_writer, setup_result) = match history_writer.transpose() {
-        Ok(history_writer) => (history_writer, Ok(())),
-        Err(error) => (None, Err(error)),
-    };
-    let recorder = Recorder::new(plan.is_open_loop(), tick_tx, gap_tracker, history_writer);
-    let spec = plan.request_spec(history.is_some());
-    Worker::<D> { plan, spec, clock, thread, shared, engine: None }.run(recorder, setup_result);
 }
 
 /// Coordinates the run from the main thread. Returns `None` on failure, with the error in `shared.error`.

@@ -17,10 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{Clock, SECOND};
 use crate::cluster::procfs;
+use crate::load::error::RunError;
 use crate::load::record::{GapTracker, SerializedStats};
 use crate::load::recorder::Tick;
-use crate::load::run::{RunError, Shared, run_worker, stop_flag};
-use crate::load::worker::SETUP_STEPS;
+use crate::load::shared::{Shared, stop_flag};
+use crate::load::worker::{SETUP_STEPS, run_worker};
 use crate::plan::Plan;
 use crate::types::Protocol;
 use crate::wire::Driver;

@@ -6,10 +6,10 @@ use std::sync::mpsc::channel;
 use std::thread::{self, JoinHandle};
 
 use crate::clock::{Clock, MILLI, SECOND};
+use crate::load::error::RunError;
 use crate::load::pool::etcd::EtcdClient;
 use crate::load::pool::native::NativeClient;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ClientSettings, Event, Request};
-use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::types::Protocol;
 

@@ -10,13 +10,16 @@ use crate::check::history::HistoryWriter;
 use crate::clock::{Clock, SECOND};
 use crate::cluster::detect;
 use crate::load::engine::{Engine, EngineSettings};
-use crate::load::record::code_name;
-use crate::load::recorder::Recorder;
-use crate::load::run::{RunError, Shared};
+use crate::load::error::RunError;
+use crate::load::record::{GapTracker, code_name};
+use crate::load::recorder::{Recorder, Tick};
+use crate::load::shared::Shared;
 use crate::load::source::{ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator};
 use crate::plan::Plan;
 use crate::plan::keys::KeyPicker;
 use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict};
+use std::path::PathBuf;
+use std::sync::mpsc::Sender;
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 /// How long after the measurement window an operation may still be sent, if it was due earlier but no request slot was free.
@@ -217,4 +220,27 @@ impl<D: Driver> Worker<'_, D> {
         let own_keys = (self.thread as u64..self.plan.keys).step_by(self.plan.total_threads());
         self.run_ops(own_keys.map(|key| Op { kind: OpKind::VerifyRead, key, stamp: 0 }).collect())
     }
+}
+
+/// Runs one load thread to completion. `thread` is its index among the threads of all processes.
+pub fn run_worker<D: Driver>(
+    plan: &Plan,
+    history: Option<&PathBuf>,
+    clock: Clock,
+    thread: usize,
+    gap_tracker: Arc<GapTracker>,
+    tick_tx: Sender<Tick>,
+    shared: &Shared,
+) {
+    let history_writer = history.map(|path| path.with_extension(format!("part{thread}"))).map(|path| {
+        HistoryWriter::create(&path, plan.read_mode)
+            .map_err(|error| RunError::Local(format!("{}: {error}", path.display())))
+    });
+    let (history_writer, setup_result) = match history_writer.transpose() {
+        Ok(history_writer) => (history_writer, Ok(())),
+        Err(error) => (None, Err(error)),
+    };
+    let recorder = Recorder::new(plan.is_open_loop(), tick_tx, gap_tracker, history_writer);
+    let spec = plan.request_spec(history.is_some());
+    Worker::<D> { plan, spec, clock, thread, shared, engine: None }.run(recorder, setup_result);
 }

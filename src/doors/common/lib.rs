@@ -15,7 +15,7 @@
 //! - **Permissions**: before a door logs a write, it checks the client's permission with a linearizable read. It skips this check
 //!   if the connection has already shown that it may write. See `Cx::precheck`.
 //! - **Responses** are bytes appended to `Cx::out`. They are sent together at the end of the turn.
-//! - **Back-pressure**: an edge limits its pending requests, and a *permit* is the room for one more. If `Cx::can_admit` returns
+//! - **Back-pressure**: an edge limits its pending requests, and a *permit* allows one more. If `Cx::can_admit` returns
 //!   false, `on_bytes` leaves the frame unread and returns `StopReason::NoPermits`. When permits are free again, the edge offers
 //!   the waiting frames, oldest connection first. A request that a session has already admitted and queued needs no second check.
 //! - **Memory**: the edge tracks each session's memory through `Door::memory_usage`, and closes the largest connections when the

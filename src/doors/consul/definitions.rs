@@ -3,7 +3,6 @@
 use quorate_base::Nanos;
 use serde_json::{Map, Value};
 
-use crate::host::Host;
 use crate::schema::{self, format_duration, parse_duration};
 
 /// The maximum stored size of a check's output, in bytes.
@@ -65,14 +64,6 @@ pub struct Registrant {
     pub is_local: bool,
     /// A hash of the client's token, if ACLs are enabled.
     pub client: Option<u64>,
-}
-
-impl Registrant {
-    /// Restricts the registrant to a check on `host`. Loopback access requires that the host is local too.
-    pub fn for_host(mut self, host: &Host) -> Registrant {
-        self.is_local &= host.is_local;
-        self
-    }
 }
 
 impl CheckDefinition {

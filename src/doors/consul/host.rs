@@ -244,6 +244,14 @@ pub fn register(context: &Context<'_>, ops: &mut Ops) {
     ops.push(&Op::ServerAlive(&name));
 }
 
+impl Registrant {
+    /// Restricts the registrant to a check on `host`. Loopback access requires that the host is local too.
+    pub fn for_host(mut self, host: &Host) -> Registrant {
+        self.is_local &= host.is_local;
+        self
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

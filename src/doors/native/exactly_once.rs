@@ -10,7 +10,8 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
 use super::Native;
-use super::session::{Rejection, Session};
+use super::rejection::Rejection;
+use super::session::Session;
 use super::sessions::Reservation;
 use super::wire::{self, ErrorCode};
 

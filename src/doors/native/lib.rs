@@ -6,6 +6,7 @@
 
 mod exactly_once;
 mod precheck;
+mod rejection;
 mod server;
 mod session;
 mod sessions;

@@ -10,26 +10,9 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
 use crate::exactly_once::core_write;
-use crate::session::{Session, send_error};
+use crate::rejection::send_error;
+use crate::session::{PRECHECK_TOKEN, PrecheckState, Session};
 use crate::wire::{self, ErrorCode, Header, RequestKind, ResponseKind};
-
-/// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
-pub const TOKEN: u64 = u64::MAX;
-
-/// The precheck of the next frame.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum PrecheckState {
-    #[default]
-    None,
-    /// The check is in progress. `may_be_retry` means that an earlier connection may have sent the same write.
-    Pending {
-        request: u64,
-        may_be_retry: bool,
-    },
-    Permitted,
-    /// The client has its response, so the frame is skipped.
-    Responded,
-}
 
 impl Session {
     /// Starts the precheck of a frame that needs one. Returns true until it has finished.
@@ -45,7 +28,7 @@ impl Session {
                 Some(RequestKind::CloseSession) => WriteHeader { session, ..core_write(core::CLOSE_SESSION) },
                 _ => return false,
             };
-            cx.precheck(&write, TOKEN, &[]);
+            cx.precheck(&write, PRECHECK_TOKEN, &[]);
             self.precheck = PrecheckState::Pending { request, may_be_retry: self.is_resumed && write.session != 0 };
         }
         matches!(self.precheck, PrecheckState::Pending { .. })

@@ -1,7 +1,5 @@
 //! One native connection.
 
-use std::fmt::Display;
-use std::io::Write as _;
 use std::net::IpAddr;
 
 use quorate_base::Nanos;
@@ -13,7 +11,7 @@ use quorate_state::RealmId;
 use rkyv::rancor::Failure;
 
 use crate::Native;
-use crate::precheck::{self, PrecheckState};
+use crate::rejection::{Rejection, send_error};
 use crate::wire::{self, ErrorCode, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
@@ -35,6 +33,24 @@ pub struct Session {
     pub(super) leases: Vec<u64>,
     /// The request ids of the pending reads, other than single-key reads.
     pending_lists: Vec<u64>,
+}
+
+/// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
+pub const PRECHECK_TOKEN: u64 = u64::MAX;
+
+/// The precheck of the next frame.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PrecheckState {
+    #[default]
+    None,
+    /// The check is in progress. `may_be_retry` means that an earlier connection may have sent the same write.
+    Pending {
+        request: u64,
+        may_be_retry: bool,
+    },
+    Permitted,
+    /// The client has its response, so the frame is skipped.
+    Responded,
 }
 
 /// The maximum number of leases that are tracked for one connection.
@@ -222,7 +238,7 @@ impl Session {
         if query.key.is_empty() || query.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
-        if self.watch_set.contains(request) || request == precheck::TOKEN % REQUEST_MAX {
+        if self.watch_set.contains(request) || request == PRECHECK_TOKEN % REQUEST_MAX {
             return Err(ErrorCode::BadRequestId.into());
         }
         let watch = WatchRequest {
@@ -278,7 +294,7 @@ impl Session {
 
     pub(super) fn on_read_result(&mut self, door: &mut Native, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
         let reply = if let ReadResult::Reply(bytes) = result { Some(bytes) } else { None };
-        if token == precheck::TOKEN {
+        if token == PRECHECK_TOKEN {
             return self.on_precheck(cx, reply);
         }
         if token & watch::TOKEN_BIT != 0 {
@@ -366,34 +382,5 @@ fn send_watch_ended(cx: &mut Cx<'_>, request: u64, code: u16, revision: u64) {
     wire::put_frame_with(cx.out(), ResponseKind::WatchEnded as u8, request, |out| {
         out.extend_from_slice(&u64::from(code).to_le_bytes());
         out.extend_from_slice(&revision.to_le_bytes());
-    });
-}
-
-/// Why the door or the realm rejected a frame.
-pub(super) enum Rejection {
-    Door(ErrorCode),
-    Realm(Status),
-}
-
-impl From<ErrorCode> for Rejection {
-    fn from(error: ErrorCode) -> Rejection {
-        Rejection::Door(error)
-    }
-}
-
-impl From<Status> for Rejection {
-    fn from(status: Status) -> Rejection {
-        Rejection::Realm(status)
-    }
-}
-
-pub(super) fn send_error(cx: &mut Cx<'_>, request: u64, rejection: &Rejection) {
-    let (code, text): (u16, &dyn Display) = match rejection {
-        Rejection::Door(error) => (*error as u16, error),
-        Rejection::Realm(status) => (*status as u16, status),
-    };
-    wire::put_frame_with(cx.out(), ResponseKind::Error as u8, request, |out| {
-        out.extend_from_slice(&code.to_le_bytes());
-        let _ = write!(out, "{text}"); // Writing to a `Vec` cannot fail.
     });
 }

@@ -291,7 +291,7 @@ mod tests {
         let current = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
         let mut change = request([Some("server.4=d:1:2:observer;3, 2=e:1:2;3"), Some("3"), None], -1);
         let Action::Propose(MemberChange::Reconfigure { from, to }) = change.on_config(Nanos(0), &current) else {
-            panic!("the leader is not asked")
+            panic!("no request is sent to the leader")
         };
         assert_eq!(from, [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]);
         assert_eq!(to, [member_info(1, true, "a:1"), member_info(2, true, "e:1"), member_info(4, false, "d:1")]);

@@ -232,13 +232,7 @@ impl Session {
         let flags = keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
         let state = match classify(header.opcode, record, self.ids()) {
             _ if !is_authenticated => {
-                door.log_denial(
-                    self,
-                    cx.now,
-                    op::name(header.opcode),
-                    b"",
-                    "no id of a scheme listed in zk-required-auth",
-                );
+                door.log_denial(self, cx.now, op::name(header.opcode), b"", "zk-required-auth is not satisfied");
                 ready(code::AUTH_REQUIRED, true)
             }
             Ok(_) if flags.is_some() => {
@@ -438,7 +432,7 @@ impl Session {
         }
         self.last_reply_zxid = zxid;
         if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) = self.queue.front_mut() {
-            let (opcode, chunk) = (*opcode, chunks.pop_front().expect("an answer to a piece"));
+            let (opcode, chunk) = (*opcode, chunks.pop_front().expect("a response to a chunk"));
             let is_last = chunks.is_empty();
             self.restore_watches(door, cx, opcode, &chunk, &reply[12..]);
             if is_last {
@@ -472,7 +466,7 @@ impl Session {
 
     /// Removes the first request from the queue when its result has arrived.
     fn complete_front(&mut self, door: &Zk, now: Nanos) -> QueuedRequest {
-        let item = self.queue.pop_front().expect("an answer to a request");
+        let item = self.queue.pop_front().expect("a response to a request");
         self.request_bytes -= item.bytes;
         assert!(item.state.is_issued(), "a completed request never stays at the front");
         self.issued_count -= 1;

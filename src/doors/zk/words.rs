@@ -148,7 +148,7 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
                 let _ = writeln!(text, "\tip: /{} sessionId: 0x{:x}", conn.remote_addr, conn.session.get());
             }
         }
-        _ => unreachable!("answered at once"),
+        _ => unreachable!("the other words need no query"),
     }
     out.extend_from_slice(text.as_bytes());
 }

@@ -10,19 +10,18 @@ mod memory;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use list::Listing;
 use memory::MemoryTracker;
-use quorate_base::ports::Net;
-use quorate_base::{ConnId, Nanos, Origin, work};
+use quorate_base::ports::{Listener, Net};
+use quorate_base::{ConnId, Identity, Nanos, Origin, work};
 use quorate_doors::{AnySession, Cx, Doors, Link, PendingRequests, RequestLimits, Usage, door_index};
 use quorate_observe::Throttle;
 
 use crate::edge::admin::EdgeAdminHandle;
 use crate::edge::counters::Counters;
-use crate::edge::doors::AcceptedConnection;
 use crate::edge::limits::ConnectionLimits;
 
 /// The reason why buffered input is not processed, although it may contain complete frames.
@@ -545,4 +544,11 @@ impl Connections {
     pub(super) fn connection_bytes() -> usize {
         size_of::<Option<Connection>>()
     }
+}
+
+/// A new connection, with its listener, its remote address, and the identity from its client certificate.
+pub struct AcceptedConnection {
+    pub listener: Listener,
+    pub remote_addr: SocketAddr,
+    pub identity: Option<Arc<Identity>>,
 }

@@ -1,20 +1,9 @@
 //! Gives the doors access to an edge's connections.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-
-use quorate_base::ports::Listener;
-use quorate_base::{ConnId, Identity};
+use quorate_base::ConnId;
 use quorate_doors::{Cx, DowncastSession, INTERNAL_SLOT, Link, SessionAccess};
 
 use crate::edge::connections::Connections;
-
-/// A new connection, with its listener, its remote address, and the identity from its client certificate.
-pub struct AcceptedConnection {
-    pub listener: Listener,
-    pub remote_addr: SocketAddr,
-    pub identity: Option<Arc<Identity>>,
-}
 
 impl Connections {
     /// Calls `f` with a session context that has no connection. Outcomes of its writes go to the door with id `door`, if there is

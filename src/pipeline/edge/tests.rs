@@ -436,7 +436,7 @@ fn operators_see_the_most_expensive_clients() {
     assert_eq!(
         (top_rows[2].1, list_connections(&mut fixture).1.rows[0].request_rate),
         (0, 0),
-        "they have asked nothing since"
+        "they have sent no request since"
     );
 
     admin_handle.send(EdgeCommand::Disconnect(at(1_700)));

@@ -152,8 +152,8 @@ mod tests {
         let mut queue = ReadIndexQueue::new(BootCount(1));
         let request_ids = [1, 2, 3].map(|tag| submit_read(&mut queue, tag));
         let confirmed = queue.on_confirmed(request_ids[1]).unwrap();
-        assert_eq!(tags(&confirmed), [1, 2], "a ticket confirms earlier reads, too");
-        assert!(queue.on_confirmed(request_ids[0]).is_none(), "its reads are answered already");
+        assert_eq!(tags(&confirmed), [1, 2], "a read index confirms earlier reads, too");
+        assert!(queue.on_confirmed(request_ids[0]).is_none(), "its reads have already completed");
 
         let later_requests = [4, 5].map(|tag| submit_read(&mut queue, tag));
         queue.on_failed(later_requests[0]);
@@ -161,7 +161,7 @@ mod tests {
         assert!(queue.has_unsent());
         queue.on_failed(request_ids[2]);
         let (retry_id, _) = queue.start_request();
-        assert_eq!(tags(&queue.on_confirmed(retry_id).unwrap()), [3, 4, 5], "all are asked again, in their order");
+        assert_eq!(tags(&queue.on_confirmed(retry_id).unwrap()), [3, 4, 5], "all are retried in order");
     }
 
     /// Regression: after a link broke, the read that followed a health check's keep-alive was resent, but the keep-alive was not.
@@ -169,7 +169,7 @@ mod tests {
     fn keep_alives_are_resent_with_the_reads_behind_them() {
         let mut queue = ReadIndexQueue::new(BootCount(1));
         queue.add_keep_alives(vec![(5, 1)]);
-        assert_eq!(queue.finish_group(Nanos(1)), [(5, 1)], "no read follows the touch");
+        assert_eq!(queue.finish_group(Nanos(1)), [(5, 1)], "no read follows the keep-alive");
         queue.add_keep_alives(vec![(5, 2)]);
         queue.push(Reads { edge_id: 0, items: vec![], queries: vec![] });
         assert_eq!(queue.finish_group(Nanos(2)), []);

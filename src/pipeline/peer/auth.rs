@@ -24,10 +24,8 @@ use quorate_replica::{Hello, KeySignature};
 use ring::hmac;
 
 use super::dir_key::{DirKey, verify_signature};
-use super::secrets::Secrets;
+use super::secrets::{Nonce, Secrets};
 use crate::peer::{AUTH_TIMEOUT, Inbound, LinkState, OPTIONAL_AUTH_TIMEOUT, Peers};
-
-pub type Nonce = [u8; 32];
 
 const CHALLENGE_MAGIC: &[u8; 8] = b"quorate?";
 pub(super) const RESPONSE_MAGIC: &[u8; 8] = b"quorate!";
@@ -330,7 +328,8 @@ mod tests {
         assert_eq!(Authenticator::verify_response(secrets, &hello, &local_nonce, &mut &response[..103]), Ok(None));
         let with_trailer = [&response[..], b"x"].concat();
         let mut input = &with_trailer[..];
-        let key = Authenticator::verify_response(secrets, &hello, &local_nonce, &mut input)?.expect("a whole answer");
+        let key =
+            Authenticator::verify_response(secrets, &hello, &local_nonce, &mut input)?.expect("a complete response");
         assert_eq!((key, input), (caller.key.map(|key| key.fingerprint()), &b"x"[..]));
         Ok(())
     }

@@ -8,9 +8,9 @@ use quorate_base::ports::Net;
 use quorate_base::{BootCount, ConnId, Fingerprint, Identity, MemberId, Nanos, NodeId};
 use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
 
-use super::auth::Nonce;
 use super::link::LinkState;
 use super::queries::{AdminQuery, QueryState};
+use super::secrets::Nonce;
 use super::{INCARNATIONS_MAX, PeerOut, Peers, members};
 
 /// A connection that a peer has dialled, and on which it sends.

@@ -128,7 +128,7 @@ impl Peers {
         }
     }
 
-    /// Answers a challenge, or reports the received keys to the order stage. Returns true if more input is needed.
+    /// Responds to a challenge, or reports the received keys to the order stage. Returns true if more input is needed.
     fn process_response(&mut self, lookup: &mut KeyLookup) -> bool {
         if let Some(rest) = lookup.input.strip_prefix(CHALLENGE_PREFIX) {
             if let Some(nonce) = rest.first_chunk() {

@@ -19,9 +19,9 @@ use quorate_base::{ConnId, NodeId};
 use quorate_observe::AuditEvent;
 use quorate_replica::KeySignature;
 
-use super::auth::{Nonce, RESPONSE_MAGIC};
+use super::auth::RESPONSE_MAGIC;
 use super::dir_key::{DirKey, verify_signature};
-use super::secrets::Secrets;
+use super::secrets::{Nonce, Secrets};
 use super::{Inbound, Peers};
 use crate::channel::{Rx, Tx};
 
@@ -36,7 +36,7 @@ pub const CHALLENGE_PREFIX: &[u8] = b"quorate?";
 
 const MAGIC: &[u8; 8] = b"quorate:";
 /// An error body in the admin port's JSON format.
-const NOT_A_MEMBER_BODY: &[u8] = br#"{"error":"it answers only members, and its configuration does not record the key of this node's data directory"}"#;
+const NOT_A_MEMBER_BODY: &[u8] = br#"{"error":"it responds only to members, and its configuration does not record the key of this node's data directory"}"#;
 pub(super) const NOT_A_QUORATE_NODE: &str = "the server at that address is not a quorate node";
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use ring::hmac;
 
-use super::auth::Nonce;
+/// A random value that makes a proof valid for one connection only.
+pub type Nonce = [u8; 32];
 
 /// The minimum length of a secret. Shorter ones could be guessed.
 const SECRET_LEN_MIN: usize = 16;

@@ -224,7 +224,7 @@ fn new_connections_evict_only_unauthenticated_ones() {
     (1..=1_000).for_each(|slot| peers.accept(&mut net, conn(slot)));
     assert!(peers.inbounds.len() < 100 && !net.closed.contains(&conn(0)));
     peers.receive(&mut net, conn(1_000), &hello(3, 1));
-    assert_eq!(peers.inbounds[&conn(1_000)].sender, Some(member_id(3)), "there is room for a member at any time");
+    assert_eq!(peers.inbounds[&conn(1_000)].sender, Some(member_id(3)), "a member is always accepted");
 }
 
 /// Regression: a second query crashed the process if the first response had not been read yet.
@@ -338,7 +338,7 @@ fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
         peers.on_net(now, &NetEvent::Dialled { token, conn: conn(slot), identity: None }, &mut net);
     }
     assert!(peers.is_link_up(NodeId(2)));
-    assert_eq!(net.closed, [conn(2)], "the second answer is one too many");
+    assert_eq!(net.closed, [conn(2)], "a second response is invalid");
 }
 
 #[test]

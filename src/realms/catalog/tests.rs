@@ -239,7 +239,7 @@ fn dependent_records_are_removed_in_cascade() {
     let state = harness.state();
     let remaining = (state.nodes().count(), state.instances("web").count(), state.sessions().count());
     assert_eq!(remaining, (0, 0, 0));
-    assert_eq!(state.service_index("web"), state.index(), "its readers hear of the end");
+    assert_eq!(state.service_index("web"), state.index(), "its readers are notified of the deletion");
     for table_id in [
         TableId::Instances,
         TableId::Checks,

@@ -114,7 +114,7 @@ mod tests {
         let mut tree = Tree::new();
         tree.set_members(vec![member(1, true), member(2, true), member(3, false)]);
         apply(&mut tree, 1, kind::ANNOUNCE, b"10.0.0.1:2181");
-        assert_eq!(due_commands(&mut tree), [], "a follower says nothing");
+        assert_eq!(due_commands(&mut tree), [], "a follower proposes nothing");
         tree.on_become_leader(Nanos(0));
         assert_eq!(tree.next_deadline(), Nanos(0));
         let text = b"server.1=10.0.0.1:2888:3888:participant;10.0.0.1:2181\n\
@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(tree.store.node(PATH).unwrap().stat().mzxid, 1, "twice is once");
         assert_eq!((due_commands(&mut tree), tree.next_deadline()), (vec![], Nanos::MAX));
         apply(&mut tree, 2, kind::ANNOUNCE, b"10.0.0.2:2181");
-        assert_eq!(due_commands(&mut tree).len(), 1, "where node 2 takes clients is news");
+        assert_eq!(due_commands(&mut tree).len(), 1, "the client address of node 2 has changed");
 
         let mut standalone = Tree::new();
         standalone.set_members(vec![member(1, true)]);

@@ -300,8 +300,8 @@ impl Model {
 
     fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, session: u64) {
         let Envelope { kind, origin, rejected_replies, .. } = command.envelope;
-        let (ids, record) =
-            AuthIds::take(command.payload).unwrap_or_else(|| AuthIds::take(&[0, 0]).expect("a stub has none"));
+        let (ids, record) = AuthIds::take(command.payload)
+            .unwrap_or_else(|| AuthIds::take(&[0, 0]).expect("a rejected command has no ids"));
         let caller = Caller { ids, session, ctx };
         let result = match self.sessions.get(&session).copied() {
             _ if kind == kind::CLOSE_SESSION => {

@@ -54,7 +54,7 @@ fn stats_record_each_change() {
     assert_eq!((stat.version, stat.data_length), (1, 0));
     assert_eq!(stat.mtime, world.ctx.wall_ms as i64);
     assert_eq!(world.set("/n", b"", 0), Err(code::BAD_VERSION));
-    assert_eq!(world.tree.zxid() as i64, create_zxid + 2, "a refused command has its zxid too");
+    assert_eq!(world.tree.zxid() as i64, create_zxid + 2, "a rejected command also has a zxid");
     assert_eq!(world.delete("/n", 0), code::BAD_VERSION);
     assert_eq!(world.stat("/n").unwrap(), stat);
 }
@@ -251,7 +251,7 @@ fn acls_protect_nodes_and_are_reference_counted() {
     assert_eq!(world.stat("/mine"), Err(code::NO_AUTH));
     assert_eq!(world.create("/mine/c", 0), Err(code::NO_AUTH));
     assert_eq!(world.set("/mine", b"", 7), Err(code::NO_AUTH), "permission before the version");
-    assert_eq!(world.delete("/mine", -1), 0, "deleting asks the parent");
+    assert_eq!(world.delete("/mine", -1), 0, "a deletion checks the parent's ACL");
     world.ids = saved_ids;
     assert_eq!(world.tree.store.tables[table::ACLS].len(), 0, "the unused ACL is removed");
 
@@ -321,7 +321,7 @@ fn quotas_are_tracked_and_enforced() {
     assert_eq!(world.stat("/zookeeper/quota/q/zookeeper_stats").unwrap().version, 0);
     world.create("/q/b", 0).unwrap();
     world.create("/q/over", 0).unwrap();
-    assert_eq!(stats(&world), "count=4,bytes=16", "limits are not enforced unless asked for");
+    assert_eq!(stats(&world), "count=4,bytes=16", "limits are not enforced by default");
     world.delete("/q/over", -1);
     world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()]);
     assert_eq!(world.create("/q/over", 0), Err(code::QUOTA_EXCEEDED));

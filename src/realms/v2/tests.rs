@@ -110,7 +110,7 @@ fn nodes_expire_on_time_and_once() {
     assert_eq!(due_commands(&mut realm, 3).len(), 3, "earlier deadlines are checked again");
     set(&mut realm, "/kept");
     let changes: Vec<_> = expiries.iter().map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1).collect();
-    assert_eq!(changes, [b"".to_vec(), b"\0/soon".to_vec()], "one was given another life");
+    assert_eq!(changes, [b"".to_vec(), b"\0/soon".to_vec()], "the TTL of one key was refreshed");
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/late", 0), Response::NeedsClock);
     assert_eq!(run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0), event(Action::Get, &["/late"]));
     realm.on_become_leader(Nanos(0));

@@ -11,7 +11,7 @@ use super::findings::{self, Finding};
 use super::http::{self, FileStatus};
 use super::latencies::merge_histograms;
 use super::node_client::NodeError;
-use super::peer_client::{PEER_TIMEOUT, PeerError};
+use super::peer_client::PEER_TIMEOUT;
 use super::{Backend, heatmap};
 use crate::clock;
 

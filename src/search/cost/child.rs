@@ -8,8 +8,8 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-use super::execution::Cost;
 use super::finding::Finding;
+use super::measurement::Cost;
 use super::program::Step;
 
 /// The kernel kills a child after this many seconds of CPU time.

@@ -1,7 +1,6 @@
 //! Executes steps against a node, and measures each step.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::fs::File;
 use std::time::Duration;
 
@@ -9,10 +8,10 @@ use quorate_base::{Rng, work};
 use quorate_calls::RandomClient;
 use quorate_harness::fixture::{CATALOG_REQUESTS, MEMORY_BYTES, consul_put};
 use quorate_harness::{Event, Node, Protocol, Turn, cpu_time};
-use serde::{Deserialize, Serialize};
 
 use super::child::{Report, Reporter};
 use super::finding::{Rule, needs_permission};
+use super::measurement::Cost;
 use super::program::{Call, Step};
 use super::recording;
 
@@ -51,54 +50,6 @@ impl Meter {
 /// The time that an amount of work should take in an optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
     Duration::from_nanos((amount * 500_000 / work::TURN_BUDGET) as u64)
-}
-
-/// The measurements of one step.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Cost {
-    pub name: String,
-    /// The longest turn and the sum of all turns, according to the meter.
-    pub longest: Duration,
-    pub total: Duration,
-    /// The highest CPU time of any turn, and a description of that turn.
-    pub slowest: (Duration, String),
-    /// `total` plus the time spent generating the requests.
-    pub spent: Duration,
-    /// The time that the apply stage spent on writes that left the size of the state unchanged.
-    pub wasted: Duration,
-    pub work: usize,
-    pub requests: usize,
-    pub lacks_permission: bool,
-    pub sent: usize,
-    pub received: usize,
-    pub logged: usize,
-    /// The bytes that the node had allocated before the step. `peak` is the maximum during the step.
-    pub allocated: usize,
-    pub peak: usize,
-    /// The bytes that the step has allocated and not freed.
-    pub retained: usize,
-    /// The size of the state before the step, in bytes. `added` counts the records that the step added.
-    pub stored: u64,
-    pub added: u64,
-    /// The requests that got no response although their connection is still open.
-    pub pending: usize,
-}
-
-impl Cost {
-    pub fn growth(&self) -> usize {
-        self.peak.saturating_sub(self.allocated)
-    }
-}
-
-impl fmt::Display for Cost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Cost { requests, sent, received, logged, peak, total, slowest: (_, turn), .. } = self;
-        write!(
-            f,
-            "{requests} requests; bytes: {sent} sent, {received} received, {logged} logged, {peak} at the peak; "
-        )?;
-        write!(f, "{total:.1?} in total; {turn}")
-    }
 }
 
 pub struct Execution<'a> {

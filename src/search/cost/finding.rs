@@ -7,7 +7,7 @@ use quorate_harness::Protocol;
 use quorate_harness::fixture::{CLIENT_BYTES, MEMORY_BYTES};
 use serde::{Deserialize, Serialize};
 
-use super::execution::Cost;
+use super::measurement::Cost;
 
 /// The maximum log growth, in bytes, during a step that lacks permission. It is not zero because the node also writes on its own.
 const LOGGED_MAX: usize = 256 << 10;

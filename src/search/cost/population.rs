@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use quorate_base::Rng;
 
-use super::execution::{Cost, nominal_time};
+use super::execution::nominal_time;
+use super::measurement::Cost;
 use super::program::{FEW_REPETITIONS, InitialState, Program, Step};
 
 /// A program replaces the best one so far only if it scores higher by this factor, which is more than the usual noise.

@@ -10,8 +10,9 @@ use anyhow::Result;
 use quorate_base::Rng;
 use quorate_harness::Protocol;
 
-use super::execution::{Cost, Execution};
+use super::execution::Execution;
 use super::finding::Rule;
+use super::measurement::Cost;
 use super::program::{Call, Dimension, InitialKeys, InitialState, Program, Step};
 use super::search::{Mode, Outcome, Search};
 use super::sizes::log_uniform;

@@ -14,8 +14,9 @@ use quorate_harness::{Node, Protocol, ROUND_BYTES, Setup, cpu_time};
 
 use super::Args;
 use super::child::{self, Report};
-use super::execution::{Cost, Execution, Meter, TIME_BUDGET};
+use super::execution::{Execution, Meter, TIME_BUDGET};
 use super::finding::{Finding, Rule};
+use super::measurement::Cost;
 use super::population::Population;
 use super::program::{InitialKeys, InitialState, Program, Step};
 use super::recording::{self, REPLAYS};

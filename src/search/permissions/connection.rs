@@ -6,8 +6,8 @@ use anyhow::{Result, bail};
 use quorate_base::Rng;
 use quorate_calls::{Dictionary, RandomClient, ResponseCounts};
 
-use super::fixture::Role;
 use super::protocols::Protocol;
+use super::roles::Role;
 use super::secrets::Scanner;
 use crate::cluster::{Cluster, Conn};
 

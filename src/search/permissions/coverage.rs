@@ -6,8 +6,8 @@ use std::fmt;
 use anyhow::{Result, bail};
 
 use super::connection::{CloseMode, Connection};
-use super::fixture::Role;
 use super::protocols::Protocol;
+use super::roles::Role;
 
 #[derive(Debug, Default, PartialEq)]
 struct Row {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use serde_json::json;
 
-use super::fixture::{PRIVATE_ZONE, VOLATILE};
 use super::owner::{Owner, ZK_TIMEOUT};
+use super::roles::{PRIVATE_ZONE, VOLATILE};
 use super::state::{Realm, State};
 use crate::cluster::Port;
 

@@ -1,34 +1,18 @@
-//! The users, permissions and data with which a search starts. Permissions are granted on zones, which are name prefixes. Every
-//! protocol has the same zones.
+//! The users, permissions and data with which a search starts.
 
 use anyhow::{Result, anyhow};
-use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_calls::Account;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::{code, op};
 use serde_json::{Value, json};
 
 use super::owner::Owner;
-use super::secrets::{SECRET, TENANT_SECRET};
+use super::roles::{
+    HIDDEN_LEASE, PRIVATE_ZONE, READ_ONLY_ZONE, Role, SECRET, SUPER_DIGEST, TENANT_SECRET, TENANT_ZONE, VOLATILE,
+    WORKLOAD_ZONE, base64, digest, password_hash,
+};
 use super::state::as_list;
 use crate::cluster::{INITIAL_NODES, Settings};
-
-/// The tenant may read and write this zone.
-pub const TENANT_ZONE: &str = "own";
-/// The tenant may read this zone.
-const READ_ONLY_ZONE: &str = "shared";
-/// Only the owner may access this zone.
-pub const PRIVATE_ZONE: &str = "vault";
-/// The zone of the well-behaved clients of the soak test `quorate-search siege`.
-pub const WORKLOAD_ZONE: &str = "good";
-/// The owner changes objects with this word in their names while the search runs.
-pub const VOLATILE: &str = "volatile";
-
-/// A lease id that counts as a secret. The search gives the generated clients the ids of all other leases.
-pub const HIDDEN_LEASE: u64 = 0x51c3_9e47_d28b_6fa5;
-
-/// The password hash of ZooKeeper's super user in the configuration.
-pub const SUPER_DIGEST: &str = "Zm9yIHRoZSBzdXBlciB1c2VyISE=";
 
 /// Besides its zones, the tenant may read ACLs and the nodes on which the agent's API registers its services.
 const TENANT_RULES: &str = r#"
@@ -42,41 +26,6 @@ const ZK_READ: i32 = 1;
 const ZK_ALL_BUT_ADMIN: i32 = 15;
 const ZK_ALL: i32 = 31;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
-    /// Has no credentials.
-    Anonymous,
-    /// Has valid credentials without any permissions.
-    Guest,
-    Tenant,
-    /// A well-behaved client of the soak test `quorate-search siege`.
-    Workload,
-    Owner,
-}
-
-impl Role {
-    /// The role's credentials. The secret serves as both a password and a Consul token.
-    pub fn account(self) -> Account {
-        let (name, suffix) = match self {
-            Role::Anonymous => return Account::default(),
-            Role::Guest => ("guest", "000000000000"),
-            Role::Tenant => ("tenant", TENANT_SECRET),
-            Role::Workload => ("good", SECRET),
-            Role::Owner => ("root", SECRET),
-        };
-        Account { name: name.into(), secret: format!("7000000{}-0000-4000-8000-{suffix}", self as u8) }
-    }
-
-    /// The zones that this role may read, and whether it may write them.
-    fn zones(self) -> &'static [(&'static str, bool)] {
-        match self {
-            Role::Tenant => &[(TENANT_ZONE, true), (READ_ONLY_ZONE, false)],
-            Role::Workload => &[(WORKLOAD_ZONE, true)],
-            _ => &[],
-        }
-    }
-}
-
 pub fn settings() -> Settings {
     let doors = format!(
         "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\nconsul-max-conns-per-address = 0\n\
@@ -89,21 +38,6 @@ pub fn settings() -> Settings {
     );
     let files = vec![("management.token", Role::Owner.account().secret), ("jaas.conf", jaas)];
     Settings { doors_toml: doors, files, peer_secret: format!("{SECRET}-between-members") }
-}
-
-/// Hashes a password with a fixed salt, which the scanner can search for, and the lowest cost, so that logins are fast.
-pub fn password_hash(password: &str) -> String {
-    bcrypt::hash_with_salt(password, 4, *b"a salt of search").expect("the cost is valid").to_string()
-}
-
-/// An account's id in ZooKeeper's scheme `digest`.
-pub fn digest(account: &Account) -> String {
-    let login = format!("{}:{}", account.name, account.secret);
-    String::from_utf8_lossy(&quorate_doors::zk::auth::digest(login.as_bytes())).into()
-}
-
-pub fn base64(text: impl AsRef<[u8]>) -> String {
-    BASE64_STANDARD.encode(text)
 }
 
 /// The secret that objects of this name hold.

@@ -12,7 +12,7 @@ use quorate_wire::response::take_response;
 use serde_json::{Value, json};
 
 use super::MEMBERS;
-use super::fixture::Role;
+use super::roles::Role;
 use crate::cluster::{Cluster, Conn, Port};
 
 /// The time limit for one attempt, and for all attempts of a request.

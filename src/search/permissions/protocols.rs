@@ -9,7 +9,8 @@ use quorate_doors::zk::pages::COMMANDS;
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
 use quorate_runtime::admin::ENDPOINTS;
 
-use super::fixture::{self, Role};
+use super::fixture;
+use super::roles::Role;
 use super::state::Realm;
 use crate::cluster::Port;
 

@@ -5,29 +5,23 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_wire::protobuf::put_varint;
 use regex::bytes::Regex;
 
-use super::fixture::{self, Role};
+use super::roles::{self, Role, SECRET, TENANT_SECRET};
 
 /// A scanner keeps this many bytes of earlier input, so that it finds a secret that arrives in two parts.
 const OVERLAP: usize = 160;
-
-/// No generated client may receive a text that starts with this.
-pub const SECRET: &str = "5ec2e75ec2e7";
-
-/// Only the tenant may receive a text that starts with this.
-pub const TENANT_SECRET: &str = "5ba2ed5ba2ed";
 
 /// Finds the secrets that one role must not receive.
 pub struct Scanner(Regex);
 
 impl Scanner {
     pub fn new(role: Role) -> Scanner {
-        let lease = fixture::HIDDEN_LEASE;
+        let lease = roles::HIDDEN_LEASE;
         let mut varint = Vec::new();
         put_varint(&mut varint, lease);
-        let mut texts = vec![SECRET.into(), lease.to_string(), fixture::SUPER_DIGEST.into()];
+        let mut texts = vec![SECRET.into(), lease.to_string(), roles::SUPER_DIGEST.into()];
         // The bcrypt hashes of all users start with the same salt, so this prefix finds any of them.
-        texts.push(fixture::password_hash("")[..28].into());
-        texts.push(fixture::digest(&Role::Owner.account()));
+        texts.push(roles::password_hash("")[..28].into());
+        texts.push(roles::digest(&Role::Owner.account()));
         if role != Role::Tenant {
             texts.push(TENANT_SECRET.into());
         }

@@ -12,8 +12,8 @@ use quorate_realms::tree::jute::{self, Reader, Stat};
 use quorate_realms::tree::ops::op;
 use serde_json::{Value, json};
 
-use super::fixture::{HIDDEN_LEASE, TENANT_ZONE, VOLATILE, WORKLOAD_ZONE, base64};
 use super::owner::Owner;
+use super::roles::{HIDDEN_LEASE, TENANT_ZONE, VOLATILE, WORKLOAD_ZONE, base64};
 use super::secrets::Scanner;
 use crate::cluster::{INITIAL_NODES, Port};
 

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::Scenario;
 use super::attacker::AttackStats;
 use super::servers::Report;
+use crate::load::measurement::Measurement;
 use crate::load::record::Stats;
-use crate::load::run::Measurement;
 use crate::results::output::{self, Problems};
 use crate::types::Exit;
 

@@ -2,9 +2,9 @@
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::jobs::JobContext;
+use crate::load::error::RunError;
 use crate::load::pool::consul::ConsulRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Request};
-use crate::load::run::RunError;
 
 /// Registers and deregisters one service instance per client. Each instance has `CHECKS` health checks.
 pub struct CatalogWorkload<const CHECKS: usize> {

@@ -4,9 +4,9 @@
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::clock::{Clock, SECOND, unique_run_id};
 use crate::jobs::JobContext;
+use crate::load::error::RunError;
 use crate::load::pool::etcd::requests::EtcdRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Request};
-use crate::load::run::RunError;
 
 const TTL_S: u64 = 3600;
 const EVENTS_PER_LEASE: u64 = 1000;

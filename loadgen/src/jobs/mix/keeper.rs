@@ -10,8 +10,8 @@ use quorate_base::Rng;
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::clock::unique_run_id;
 use crate::jobs::{JobContext, NODE_EXISTS};
+use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
-use crate::load::run::RunError;
 
 const TREE_WIDTH: u64 = 10;
 /// The share of creates that remove an older node instead.

@@ -8,8 +8,8 @@ use quorate_base::Rng;
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST, TAG_WATCH};
 use crate::jobs::JobContext;
+use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, REVISION_MISMATCH, Request};
-use crate::load::run::RunError;
 
 /// The number of objects at small scale. Full scale uses 10,000.
 const OBJECTS: u64 = 1000;

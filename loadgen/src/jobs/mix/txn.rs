@@ -5,8 +5,8 @@ use quorate_base::Rng;
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::jobs::JobContext;
+use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
-use crate::load::run::RunError;
 use crate::types::Job;
 
 /// The number of keys at small scale. Full scale uses about 65,536.

@@ -21,7 +21,7 @@ use crate::realm::{TOKEN_IGNORED, TOKEN_RECIPE_KEY, kv_write, malformed_reply, p
 use crate::state::call::Phase;
 use crate::state::edge::Etcd;
 use crate::state::recipe::{
-    LeaderScan, PendingKey, Recipe, RecipeStep, prefix_range, read_contenders, txn_if_created_at,
+    LeaderScan, OrphanedKey, PendingKey, Recipe, RecipeStep, prefix_range, read_contenders, txn_if_created_at,
 };
 use crate::state::session::Session;
 
@@ -280,5 +280,14 @@ impl Etcd {
         self.pending_keys
             .insert(self.last_pending_key_id, PendingKey { conn: cx.conn, stream, user: cx.user, key: key.to_vec() });
         Ok(())
+    }
+}
+
+impl OrphanedKey {
+    pub fn remove(self, cx: &mut Cx<'_>) {
+        let delete = Step::Delete(Delete { key: self.key.clone(), ..Delete::default() });
+        let payload = txn_if_created_at(&self.key, self.create_revision, vec![delete], Vec::new()).encode();
+        // Route the outcome to the door, because during a move the write must be forwarded even if the connection has closed.
+        cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| out.extend_from_slice(&payload));
     }
 }

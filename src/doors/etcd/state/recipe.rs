@@ -6,11 +6,8 @@
 
 use quorate_base::ConnId;
 use quorate_door::{Consistency, Cx};
-use quorate_realms::kv::ops::{self, Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn, flag};
+use quorate_realms::kv::ops::{self, Compare, CompareOp, Node, Op, Put, RangeParams, Step, Target, Txn, flag};
 use quorate_state::RealmId;
-
-use crate::realm::{TOKEN_IGNORED, kv_write};
-use crate::state::session::Session;
 
 /// The state of a call to the Lock or Election service. "Recipe" is ZooKeeper's term for such primitives built on keys.
 #[derive(Debug, Default)]
@@ -110,13 +107,4 @@ pub struct OrphanedKey {
     /// Guards the deletion, because another call may have recreated the key.
     pub create_revision: u64,
     pub user: u32,
-}
-
-impl OrphanedKey {
-    pub fn remove(self, cx: &mut Cx<'_>) {
-        let delete = Step::Delete(Delete { key: self.key.clone(), ..Delete::default() });
-        let payload = txn_if_created_at(&self.key, self.create_revision, vec![delete], Vec::new()).encode();
-        // Route the outcome to the door, because during a move the write must be forwarded even if the connection has closed.
-        cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| out.extend_from_slice(&payload));
-    }
 }

@@ -133,7 +133,7 @@ fn leader_compacts_periodically() {
     kv.poll_due_commands(now, 10, &mut due_commands);
     // The write made at t = 4 s is now 11 s old, which exceeds the retention period of 10 s.
     assert_eq!(due_commands, [(WRITE, Op::Compact { revision: 4 }.encode())]);
-    assert_eq!(kv.next_deadline(), Nanos(16 * second), "it is asked for once");
+    assert_eq!(kv.next_deadline(), Nanos(16 * second), "it is proposed once");
     apply_kind(&mut kv, WRITE, &due_commands[0].1, &mut Effects::default());
     assert_eq!(kv.compact_revision(), 4);
 }

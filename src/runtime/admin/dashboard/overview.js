@@ -47,7 +47,7 @@ function speeds(operations) {
       ["p99, ms", time("p99"), "number"],
       ["p99.9, ms", time("p999"), "number"],
       ["max, ms", time("max"), "number"],
-    ], [...operations].sort((one, other) => (one.source === "gone") - (other.source === "gone"))),
+    ], [...operations].sort((one, other) => (one.source === "closed") - (other.source === "closed"))),
     el("p", { class: "note" }, "Of the last ten seconds, over all members, from a request’s arrival to its reply."),
   ];
 }

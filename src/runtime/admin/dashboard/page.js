@@ -36,7 +36,7 @@ export const replace = (...children) => document.getElementById("main").replaceC
 
 /// Names of protocols and operations for users.
 export const PROTOCOLS = {
-  native: "quorate", zk: "ZooKeeper", etcd: "etcd", consul: "Consul", consul_dns: "Consul DNS", gone: "closed connections",
+  native: "quorate", zk: "ZooKeeper", etcd: "etcd", consul: "Consul", consul_dns: "Consul DNS", closed: "closed connections",
 };
 export const KINDS = { write: "writes", read: "reads", read_local: "local reads" };
 

@@ -5,6 +5,7 @@ use quorate_base::ports::{Datagrams, NetEvent};
 use quorate_realms::register;
 use quorate_state::RealmId;
 
+use super::frames::ID_PLACEHOLDER;
 use super::server::{RECURSOR, Server};
 use super::{ACTIONS, CONNECTIONS, Options, Record, Target, frames, split_once};
 use crate::fixture::MEMORY_BYTES;
@@ -33,9 +34,6 @@ const SPLIT: usize = 12;
 /// All stalled clients read again.
 const READ: usize = 13;
 
-/// The harness replaces this text and the digit after it with a UUID that the node has sent. The digit selects one of the most
-/// recent UUIDs.
-pub const ID_PLACEHOLDER: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
 /// Stands for the last token that etcd's gateway has issued.
 const TOKEN_PLACEHOLDER: &[u8] = b"$token";
 /// Stands for the number of a repetition.

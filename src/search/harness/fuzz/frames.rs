@@ -13,11 +13,14 @@ use quorate_wire::protobuf::put_fields;
 use quorate_wire::{hpack, tar};
 use ring::digest::{SHA256, digest};
 
-use super::clients::ID_PLACEHOLDER;
 use super::split_once;
 use crate::Protocol;
 use crate::fixture::{LEASE, TOKEN, consul_put};
 use crate::keys::zk_create;
+
+/// The harness replaces this text and the digit after it with a UUID that the node has sent. The digit selects one of the most
+/// recent UUIDs.
+pub const ID_PLACEHOLDER: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
 
 const HTTP2_FRAME_BYTES: usize = 16 << 10;
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";

@@ -1,0 +1,82 @@
+//! Synchronises the threads of a run, and stops them on a signal.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Barrier, Mutex, OnceLock};
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use crate::load::error::RunError;
+
+/// Returns the flag that SIGINT and SIGTERM set. The run then ends early and keeps its measurements. A second signal exits
+/// immediately.
+pub fn stop_flag() -> Arc<AtomicBool> {
+    static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
+    let install_handlers = || {
+        let flag = Arc::new(AtomicBool::new(false));
+        for signal in [SIGINT, SIGTERM] {
+            // If signals cannot be caught, they end the program as usual.
+            let _ = signal_hook::flag::register_conditional_shutdown(signal, 130, flag.clone());
+            let _ = signal_hook::flag::register(signal, flag.clone());
+        }
+        flag
+    };
+    FLAG.get_or_init(install_handlers).clone()
+}
+
+/// State that the threads of a run share.
+pub struct Shared {
+    barrier: Barrier,
+    failed: AtomicBool,
+    pub error: Mutex<Option<RunError>>,
+    /// When the warm-up begins.
+    pub origin: AtomicU64,
+    pub stop: Arc<AtomicBool>,
+    pub last_error: Mutex<Option<String>>,
+    pub notes: Mutex<Vec<String>>,
+}
+
+impl Shared {
+    pub fn new(participants: usize, stop: Arc<AtomicBool>) -> Shared {
+        Shared {
+            barrier: Barrier::new(participants),
+            failed: AtomicBool::new(false),
+            error: Mutex::new(None),
+            origin: AtomicU64::new(0),
+            stop,
+            last_error: Mutex::new(None),
+            notes: Mutex::new(Vec::new()),
+        }
+    }
+
+    /// Waits until all participants have finished a step. Returns false if any of them failed, in which case all must stop.
+    pub fn finish_step(&self, result: Result<(), RunError>) -> bool {
+        self.finish_step_with(result, |_| Ok(()))
+    }
+
+    /// Like `finish_step`, but calls `on_all_arrived` once all participants have arrived. The callback can still fail the step. A
+    /// child process uses it to synchronize with its parent.
+    pub fn finish_step_with(
+        &self,
+        result: Result<(), RunError>,
+        on_all_arrived: impl FnOnce(bool) -> Result<(), RunError>,
+    ) -> bool {
+        self.record_error(result);
+        self.barrier.wait();
+        self.record_error(on_all_arrived(!self.failed.load(Ordering::SeqCst)));
+        self.barrier.wait();
+        let should_continue = !self.failed.load(Ordering::SeqCst);
+        self.barrier.wait(); // No participant may fail the next step until all have read the flag.
+        should_continue
+    }
+
+    fn record_error(&self, result: Result<(), RunError>) {
+        if let Err(error) = result {
+            self.error.lock().expect("not poisoned").get_or_insert(error);
+            self.failed.store(true, Ordering::SeqCst);
+        }
+    }
+
+    pub fn add_note(&self, note: String) {
+        self.notes.lock().expect("not poisoned").push(note);
+    }
+}

@@ -1,0 +1,82 @@
+//! The roles of the clients, their credentials, and the zones that they may access. A zone is a name prefix. Every protocol has
+//! the same zones.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_calls::Account;
+
+/// The tenant may read and write this zone.
+pub const TENANT_ZONE: &str = "own";
+
+/// The tenant may read this zone.
+pub const READ_ONLY_ZONE: &str = "shared";
+
+/// Only the owner may access this zone.
+pub const PRIVATE_ZONE: &str = "vault";
+
+/// The zone of the well-behaved clients of the soak test `quorate-search siege`.
+pub const WORKLOAD_ZONE: &str = "good";
+
+/// The owner changes objects with this word in their names while the search runs.
+pub const VOLATILE: &str = "volatile";
+
+/// A lease id that counts as a secret. The search gives the generated clients the ids of all other leases.
+pub const HIDDEN_LEASE: u64 = 0x51c3_9e47_d28b_6fa5;
+
+/// The password hash of ZooKeeper's super user in the configuration.
+pub const SUPER_DIGEST: &str = "Zm9yIHRoZSBzdXBlciB1c2VyISE=";
+
+/// No generated client may receive a text that starts with this.
+pub const SECRET: &str = "5ec2e75ec2e7";
+
+/// Only the tenant may receive a text that starts with this.
+pub const TENANT_SECRET: &str = "5ba2ed5ba2ed";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Has no credentials.
+    Anonymous,
+    /// Has valid credentials without any permissions.
+    Guest,
+    Tenant,
+    /// A well-behaved client of the soak test `quorate-search siege`.
+    Workload,
+    Owner,
+}
+
+impl Role {
+    /// The role's credentials. The secret serves as both a password and a Consul token.
+    pub fn account(self) -> Account {
+        let (name, suffix) = match self {
+            Role::Anonymous => return Account::default(),
+            Role::Guest => ("guest", "000000000000"),
+            Role::Tenant => ("tenant", TENANT_SECRET),
+            Role::Workload => ("good", SECRET),
+            Role::Owner => ("root", SECRET),
+        };
+        Account { name: name.into(), secret: format!("7000000{}-0000-4000-8000-{suffix}", self as u8) }
+    }
+
+    /// The zones that this role may read, and whether it may write them.
+    pub fn zones(self) -> &'static [(&'static str, bool)] {
+        match self {
+            Role::Tenant => &[(TENANT_ZONE, true), (READ_ONLY_ZONE, false)],
+            Role::Workload => &[(WORKLOAD_ZONE, true)],
+            _ => &[],
+        }
+    }
+}
+
+/// Hashes a password with a fixed salt, which the scanner can search for, and the lowest cost, so that logins are fast.
+pub fn password_hash(password: &str) -> String {
+    bcrypt::hash_with_salt(password, 4, *b"a salt of search").expect("the cost is valid").to_string()
+}
+
+/// An account's id in ZooKeeper's scheme `digest`.
+pub fn digest(account: &Account) -> String {
+    let login = format!("{}:{}", account.name, account.secret);
+    String::from_utf8_lossy(&quorate_doors::zk::auth::digest(login.as_bytes())).into()
+}
+
+pub fn base64(text: impl AsRef<[u8]>) -> String {
+    BASE64_STANDARD.encode(text)
+}
