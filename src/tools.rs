@@ -1,5 +1,6 @@
 //! The subcommands of the binary, one module each.
 
+mod config_file;
 mod consul;
 mod dev;
 mod discovery;

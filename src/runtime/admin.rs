@@ -11,6 +11,7 @@ mod findings;
 mod heatmap;
 mod http;
 mod latencies;
+mod member_status;
 mod members;
 mod moves;
 mod node_client;

@@ -20,8 +20,6 @@ use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
 use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_tls as tls;
 
-use crate::mover;
-
 /// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -198,7 +196,7 @@ pub struct Config {
     /// Whether the process exits once its node has been removed from the cluster.
     pub exit_on_removal: bool,
     /// The settings for a move, if one is configured.
-    pub move_config: Option<mover::MoveConfig>,
+    pub move_config: Option<MoveConfig>,
     pub log: tracing::Level,
 }
 
@@ -242,7 +240,7 @@ impl Args {
     }
 
     /// Validates the `move-*` keys.
-    pub fn move_config(&self) -> Result<Option<mover::MoveConfig>, ConfigError> {
+    pub fn move_config(&self) -> Result<Option<MoveConfig>, ConfigError> {
         let client_cert = match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
             (None, None, _) => None,
             (Some(cert), Some(key), Some(_)) => Some((cert, key)),
@@ -252,7 +250,7 @@ impl Args {
         };
         let (servers, tls) = (self.move_servers.as_deref().unwrap_or_default(), self.move_tls_ca.clone());
         let source = quorate_mover::Config::new(self.move_from.as_deref(), servers, tls.is_some())?;
-        Ok(source.map(|source| mover::MoveConfig {
+        Ok(source.map(|source| MoveConfig {
             source,
             user_file: self.move_user.clone(),
             tls: tls.map(|ca| (ca, client_cert)),
@@ -306,7 +304,7 @@ impl Args {
         if members.len() > 1 && cluster.is_none() {
             return Err(config_error(
                 "cluster",
-                "several members need a cluster name of 32 hexadecimal digits, the same on every node; generate one with \
+                "several members need a cluster id of 32 hexadecimal digits, the same on every node; generate one with \
                  `openssl rand -hex 16`",
             ));
         }
@@ -435,6 +433,15 @@ fn parse_cluster_id(text: &str) -> Result<ClusterId, ConfigError> {
     let id = (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok()).flatten();
     let id = id.filter(|id| *id != 0);
     id.map(ClusterId).ok_or_else(|| config_error("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero")))
+}
+
+/// The validated configuration of a move.
+#[derive(Clone, Debug)]
+pub struct MoveConfig {
+    pub source: quorate_mover::Config,
+    pub user_file: Option<PathBuf>,
+    /// The paths of the CA certificate and of the optional client certificate and key.
+    pub tls: Option<(PathBuf, Option<(PathBuf, PathBuf)>)>,
 }
 
 #[cfg(test)]

@@ -132,7 +132,7 @@ impl KeyRing {
     fn reload(&self, config: &Config) -> Result<(), TlsError> {
         let configs = TlsConfigs::read(config)?.expect("TLS was configured at startup");
         for CertInfo { kind, file, name, expires_at } in &configs.cert_info {
-            tracing::info!("read again: {}, {kind} of {name:?}, until {expires_at}", file.display());
+            tracing::info!("reloaded: {}, {kind} of {name:?}, until {expires_at}", file.display());
         }
         *self.current.lock().expect("the mutex is not poisoned") = Arc::new(configs);
         self.version.fetch_add(1, Ordering::Release);

@@ -33,8 +33,8 @@ pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
         let waited = started_at.elapsed();
         if waited >= timeout {
             return Err(io::Error::other(format!(
-                "{} still writes to {} after {} s, so it cannot be read yet. If that process has ended, its device does \
-                 not answer: see `dmesg`; if it runs, stop it",
+                "{} still writes to {} after {} s, so it cannot be read yet. If that process has ended, its device does not \
+                 respond: see `dmesg`; if it runs, stop it",
                 lock_holder(&file),
                 path.display(),
                 waited.as_secs()

@@ -13,26 +13,18 @@ use std::time::Duration;
 use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_doors::exchange::MoverChannels;
-use quorate_mover::{self as mover, Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
+use quorate_mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 use quorate_pipeline::channel::ChannelWaker;
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
+use crate::config::MoveConfig;
 use crate::{LoopWaker, clock, random, threads};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.
 const READ_MAX: usize = 1 << 20;
-
-/// The validated configuration of a move.
-#[derive(Clone, Debug)]
-pub struct MoveConfig {
-    pub source: mover::Config,
-    pub user_file: Option<PathBuf>,
-    /// The paths of the CA certificate and of the optional client certificate and key.
-    pub tls: Option<(PathBuf, Option<(PathBuf, PathBuf)>)>,
-}
 
 /// The parts of the mover that are created before the node's event loops start.
 pub struct PreparedMover {

@@ -63,7 +63,7 @@ impl Reloader {
         match &error {
             None => self.applied = stamps,
             Some(message) if is_forced || self.last_error != error => {
-                tracing::error!("{message}. The files that were read before stay in force");
+                tracing::error!("{message}. The node keeps using the previous files");
             }
             Some(_) => {}
         }

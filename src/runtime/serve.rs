@@ -3,7 +3,6 @@
 mod node;
 mod security;
 
-use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -15,6 +14,7 @@ use self::node::Node;
 use self::security::Security;
 use crate::admin::token::Token;
 use crate::config::{Config, Runtime};
+use crate::entropy::random;
 use crate::exit::ServeError;
 use crate::reload::Reloader;
 use crate::start::StartError;
@@ -162,29 +162,17 @@ fn log_startup(config: &Config, opened: &OpenedJournal, runtime: Runtime) {
     }
     if report.bad_superblocks > 0 {
         tracing::warn!(
-            "{} of {} copies of the superblock were damaged or half written, and are written anew; if it happens again \
+            "{} of {} copies of the superblock were damaged or half written, and have been rewritten; if it happens again \
              without a loss of power, replace the disk",
             report.bad_superblocks,
             journal::COPIES
         );
     }
     for (door, address) in &config.listen {
-        tracing::info!("{} door at {address}", start::door_name(*door));
+        tracing::info!("{} port at {address}", start::door_name(*door));
     }
     if let Some(address) = config.admin {
-        tracing::info!("admin door at {address}");
+        tracing::info!("admin port at {address}");
     }
     tracing::info!("{} loop(s) on {runtime:?}", config.loops.len());
-}
-
-pub fn random() -> u64 {
-    u64::from_le_bytes(random_bytes())
-}
-
-/// Random bytes from the kernel.
-pub fn random_bytes<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    let result = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
-    assert!(result.is_ok(), "cannot read /dev/urandom: {result:?}");
-    bytes
 }

@@ -14,7 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::{Config, ConfigError, Runtime};
 use crate::dir::{DirError, retry_while_busy};
-use crate::serve::random;
+use crate::entropy::random;
 use crate::setup::PEERS_MAX;
 use crate::{clock, kernel, probes, reload::Reloader};
 
@@ -41,10 +41,10 @@ pub enum StartError {
     )]
     Memlock { loops: usize, limit_kib: u64, required_kib: u64 },
     #[error(
-        "port {address} of the {door} door is taken; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .address.port()
+        "the {door} port {address} is in use; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .address.port()
     )]
     PortInUse { door: &'static str, address: SocketAddr },
-    #[error("the {door} door cannot listen at {address}: {error}; pass another --{door}")]
+    #[error("the {door} port cannot listen at {address}: {error}; pass another --{door}")]
     Listen { door: &'static str, address: SocketAddr, error: io::Error },
     #[error("cannot listen at the socket {}: {error}; check its folder, and that no other server uses it", path.display())]
     ListenUnix { path: std::path::PathBuf, error: io::Error },
@@ -63,9 +63,7 @@ pub enum StartError {
          that much free space"
     )]
     DiskTooSmall { dir: String, available_mib: u64, required_mib: u64 },
-    #[error(
-        "the secret between members in {file} {reason}; make one with `openssl rand -hex 32 >FILE`, the same on every node"
-    )]
+    #[error("the peer secret in {file} {reason}; make one with `openssl rand -hex 32 >FILE`, the same on every node")]
     Secret { file: String, reason: String },
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -165,7 +163,7 @@ pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> 
     let (path, secrets) = (config.peer_secret.as_ref()?.0.clone(), secrets.clone());
     Some(Reloader::new(vec![path.clone()], move || -> Result<(), StartError> {
         let count = read_secrets(&path, |text| secrets.replace(text))?;
-        tracing::info!("read again: {}, {count} secret(s) between members", path.display());
+        tracing::info!("reloaded: {}, {count} peer secret(s)", path.display());
         Ok(())
     }))
 }
@@ -276,7 +274,7 @@ fn bind_or_skip(config: &Config, door: &'static str, address: SocketAddr) -> Res
     match bind(door, address, TcpListener::bind) {
         Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {
             tracing::warn!(
-                "starting without the {door} door: {address} is taken; pass --{door} ADDRESS:PORT to enable it"
+                "starting without the {door} port: {address} is in use; pass --{door} ADDRESS:PORT to enable it"
             );
             Ok(None)
         }
@@ -345,7 +343,7 @@ mod tests {
         args.doors.native.native = Some(address);
         let error = listen(&mut args.check(1).unwrap()).unwrap_err();
         let text = error.to_string();
-        assert!(text.contains("native door is taken") && text.contains("--native"), "{text}");
+        assert!(text.contains("is in use") && text.contains("--native"), "{text}");
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod raw_settings;
 mod register;
 mod settings;
 mod tls;
+mod values;
 
 use anyhow::{Context, Result, anyhow, bail};
 use keys::KEYS;
@@ -25,7 +26,7 @@ use raw_settings::HelpRequested;
 use settings::{Settings, StartupPlan};
 use std::os::unix::fs::DirBuilderExt;
 
-use crate::tools::{error, serve};
+use crate::tools::{config_file, error, serve};
 
 pub fn run(args: &[String]) -> Result<()> {
     let flags = match args.split_first() {
@@ -100,8 +101,11 @@ fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
 }
 
 fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
-    let extra_args =
-        settings.extra_config.as_deref().map(|file| serve::read_args_file(file, "-quorate-config")).transpose()?;
+    let extra_args = settings
+        .extra_config
+        .as_deref()
+        .map(|file| config_file::read_args_file(file, "-quorate-config"))
+        .transpose()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut plan = settings.into_plan(extra_args.unwrap_or_default(), cores)?;
     warnings.append(&mut plan.warnings);

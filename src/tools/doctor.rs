@@ -88,7 +88,7 @@ impl Report {
 
 /// Runs the checks. The exit status has the same meaning as for `quorate status`.
 pub fn run(args: Args) -> Result<ExitCode> {
-    let config = super::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
+    let config = super::config_file::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     let mut report = Report::default();
     let node = admin_endpoint(&config);
     let fetch = |path: &str| fetch_page(node.as_ref().context("it has no admin port")?, path);

@@ -26,7 +26,7 @@ use quorate_runtime::config::Config;
 use raw_settings::{EarlyExit, RawSettings};
 use settings::{Settings, StartupPlan};
 
-use crate::tools::serve;
+use crate::tools::{config_file, serve};
 
 /// The exit status of etcd for an invalid command line.
 const USAGE_EXIT_CODE: i32 = 2;
@@ -81,7 +81,7 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
     let extra_args = settings
         .extra_config
         .as_deref()
-        .map(|file| serve::read_args_file(file, "--quorate-config"))
+        .map(|file| config_file::read_args_file(file, "--quorate-config"))
         .transpose()?
         .unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Debug};
 use std::io::IsTerminal;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
@@ -21,7 +21,6 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use crate::tools::error::Hint;
 use crate::tools::{error, zoo_cfg};
 
 #[derive(clap::Args)]
@@ -143,14 +142,6 @@ pub fn raise_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Reads `quorate serve` settings from a TOML file. `flag` is the option that supplied the path, for error messages.
-pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args> {
-    let text = std::fs::read_to_string(file)
-        .with_context(|| format!("cannot read {}", file.display()))
-        .hint(format!("check {flag}"))?;
-    config::Args::from_toml(&text).with_context(|| file.display().to_string())
-}
-
 /// Returns whether the data directory is already formatted. If so, sets `config.node` to the id on disk, and clears
 /// `config.cluster` so that the cluster id on disk applies.
 pub fn load_owner(config: &mut Config) -> Result<bool> {
@@ -160,18 +151,4 @@ pub fn load_owner(config: &mut Config) -> Result<bool> {
         config.cluster = None;
     }
     Ok(owner.is_some())
-}
-
-/// Merges the flags, the file, and the settings of ZooKeeper's file, in this order of precedence, and checks them.
-pub fn load_config(file: Option<&Path>, flags: config::Args, zoo_args: config::Args) -> Result<Config> {
-    let merged = match file {
-        None => flags.or(zoo_args),
-        Some(file) => flags.or(read_args_file(file, "--config")?).or(zoo_args),
-    };
-    let online_cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let config = merged.check(online_cores);
-    match file {
-        Some(file) => config.with_context(|| file.display().to_string()),
-        None => Ok(config?),
-    }
 }

@@ -71,7 +71,7 @@ pub fn run(args: Args) -> Result<()> {
         }
         Action::Replay(args) => replay::run(&args),
         Action::Restore { file, config, keys } => {
-            let config = super::serve::load_config(config.as_deref(), *keys, config::Args::default())?;
+            let config = super::config_file::load_config(config.as_deref(), *keys, config::Args::default())?;
             let cluster = restore(&file, &config)?;
             println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
             Ok(())

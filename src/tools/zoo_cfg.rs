@@ -20,8 +20,8 @@ use quorate_realms::tree::servers::ServerSpec;
 use quorate_runtime::config::{self, ClientAuth, Config};
 use quorate_tls as tls;
 
+use crate::tools::config_file;
 use crate::tools::error::Hint;
-use crate::tools::serve;
 
 /// Keys that are ignored silently, because this server manages election timing, file sizes and purging automatically.
 const IGNORED_KEYS: [&str; 16] = [
@@ -66,10 +66,10 @@ pub fn load_config(
     is_bootstrap: bool,
 ) -> Result<(Config, Vec<String>)> {
     let Some(zoo_cfg) = zoo_cfg else {
-        return serve::load_config(file, flags, config::Args::default()).map(|config| (config, Vec::new()));
+        return config_file::load_config(file, flags, config::Args::default()).map(|config| (config, Vec::new()));
     };
     let ZooConfig { args, ensemble, has_sasl, mut warnings } = read(zoo_cfg)?;
-    let mut config = serve::load_config(file, flags, args.clone())?;
+    let mut config = config_file::load_config(file, flags, args.clone())?;
     if let Some(ensemble) = ensemble {
         warnings.extend(ensemble.apply_to(&mut config, &args, is_bootstrap)?);
     }

@@ -158,7 +158,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     let leaderless = || {
         let Output { status, stdout, .. } = quorate(&with_cluster(&["status"]));
         let output = String::from_utf8_lossy(&stdout).into_owned();
-        let down = output.contains("1 of 3 voters answer") && output.contains("its process does not run");
+        let down = output.contains("1 of 3 voters respond") && output.contains("its process does not run");
         (status.code() == Some(1) && down).then_some(output)
     };
     wait_for("a status without a majority", leaderless);

@@ -120,7 +120,7 @@ fn the_secret_is_replaced_and_no_client_notices() {
         let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
         for (index, text) in steps.iter().enumerate() {
             std::fs::write(&file, text).unwrap();
-            let has_reloaded = |id| cluster.node(id).log().matches("secret(s) between members").count() > index;
+            let has_reloaded = |id| cluster.node(id).log().matches("peer secret(s)").count() > index;
             let reloaded = poll_until(TIMEOUT, || (1..=3).all(has_reloaded).then_some(()));
             if reloaded.is_none() {
                 stop.store(true, Ordering::Relaxed);

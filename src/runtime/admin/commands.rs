@@ -66,7 +66,7 @@ impl Backend {
                 self.terminate(&connection, "").await
             }
             Ok(Route::MoveCommand(command)) => self.local_move_command(command),
-            Ok(_) => Reply::error(400, "this request is not an order that can be forwarded"),
+            Ok(_) => Reply::error(400, "this request cannot be forwarded"),
             Err(reply) => reply,
         };
         json!({ "code": reply.code, "said": serde_json::from_str::<Value>(&reply.body).unwrap_or_default() })

@@ -3,7 +3,7 @@
 use quorate_base::Role;
 use serde_json::{Value, json};
 
-use super::overview::MemberStatus;
+use super::member_status::MemberStatus;
 
 /// Certificates are reported this long before they expire.
 pub const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
@@ -77,7 +77,7 @@ impl Findings {
             self.add(
                 Severity::Critical,
                 format!(
-                    "{reachable} of {} voters answer, and {quorum} are needed: nothing can be written.",
+                    "{reachable} of {} voters respond, and {quorum} are needed: nothing can be written.",
                     voters.len()
                 ),
                 "Restart the other voters, or check the network between them.",
@@ -92,7 +92,7 @@ impl Findings {
             ),
             (None, None) if !is_quorum_lost => self.add(
                 Severity::Critical,
-                "No member leads: nothing can be written.",
+                "There is no leader: nothing can be written.",
                 "An election takes about a second. If this persists, check that the members can reach each other's peer addresses.",
             ),
             _ => {}
@@ -141,7 +141,7 @@ impl Findings {
         if status["disk"]["rejects_writes"] == true {
             self.add(
                 Severity::Critical,
-                "No majority has disk space for more data: writes that add data are refused.",
+                "No majority has disk space for more data: writes that add data are rejected.",
                 "Delete data, or give the nodes more space (--disk).",
             );
         } else if status["disk"]["full"] == true {
@@ -154,11 +154,11 @@ impl Findings {
             self.add(
                 Severity::Warning,
                 format!(
-                    "The data takes {} MiB, and the disk of node {id} has room for {}.",
+                    "The data takes {} MiB, and the disk of node {id} has space for {}.",
                     disk("state_bytes") >> 20,
                     disk("state_max_bytes") >> 20
                 ),
-                "Delete data, or give the node more space (--disk), before writes are refused.",
+                "Delete data, or give the node more space (--disk), before writes are rejected.",
             );
         }
         if disk("lag_ms") >= SLOW_DISK_MS {
@@ -188,8 +188,8 @@ impl Findings {
             let (count, locations) = (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
             self.add(
                 Severity::Warning,
-                format!("Node {id} cannot read {count} of its leaves: {locations}."),
-                "The node asks other members for them, and its log names their keys. Check the disk: it may lose more data.",
+                format!("Node {id} cannot read {count} of its pages: {locations}."),
+                "The node requests them from other members, and its log names their keys. Check the disk: it may lose more data.",
             );
         } else if checkpoint_stat("damaged_extents") > 0 {
             self.add(
@@ -288,7 +288,7 @@ mod tests {
             ("version", json!("1.1.0"), "1.0.0, 1.1.0"),
             ("disk", json!({ "rejects_writes": true }), "disk space"),
             ("disk", json!({ "full": true }), "is full"),
-            ("disk", json!({ "state_bytes": 90, "state_max_bytes": 100 }), "has room for"),
+            ("disk", json!({ "state_bytes": 90, "state_max_bytes": 100 }), "has space for"),
             ("disk", json!({ "lag_ms": 700 }), "700 ms"),
             (
                 "certificates",

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use hyper::http::request::Parts;
+use quorate_base::{Incarnation, Member, Role, Step};
 use quorate_doors::probe::CHECK_HEADER;
 use quorate_observe::MetricsWriter;
 use quorate_pipeline::message::{AdminResponse, Status};
@@ -11,7 +12,6 @@ use quorate_tls::CertInfo;
 use quorate_wire::date;
 use serde_json::json;
 
-use crate::admin::members;
 use crate::admin::node_client::NodeError;
 
 /// The maximum apply lag, in batches, at which a node reports that it is ready.
@@ -149,7 +149,7 @@ pub fn readyz(status: Result<Status, NodeError>) -> Reply {
         (None, None) => Reply::text(503, status.election_deadlock.unwrap_or("no leader".into()) + "\n"),
         // Report not ready, because the ZooKeeper door rejects clients in this state.
         (None, Some(leader)) if !status.serving => {
-            Reply::text(503, format!("node {leader} leads, but no quorum has confirmed it yet\n"))
+            Reply::text(503, format!("node {leader} is the leader, but no quorum has confirmed it yet\n"))
         }
         (None, Some(_)) if !status.is_bootstrapped => Reply::text(
             503,
@@ -160,15 +160,15 @@ pub fn readyz(status: Result<Status, NodeError>) -> Reply {
         (None, Some(leader)) if status.disk.rejects_writes => Reply::text(
             200,
             format!(
-                "ready, node {leader} leads; the disks are full, and writes that add data are refused: delete data, or give \
-                 the nodes more space\n"
+                "ready, node {leader} is the leader; the disks are full, and writes that add data are rejected: delete data, or \
+                 give the nodes more space\n"
             ),
         ),
         (None, Some(leader)) if status.disk.is_full => Reply::text(
             200,
-            format!("ready, node {leader} leads; the disk of this node is full: free some space on it\n"),
+            format!("ready, node {leader} is the leader; the disk of this node is full: free some space on it\n"),
         ),
-        (None, Some(leader)) => Reply::text(200, format!("ready, node {leader} leads\n")),
+        (None, Some(leader)) => Reply::text(200, format!("ready, node {leader} is the leader\n")),
     }
 }
 
@@ -189,11 +189,11 @@ pub struct FileStatus {
 }
 
 pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
-    let members: Vec<_> = status.config.members().iter().map(members::member_json).collect();
+    let members: Vec<_> = status.config.members().iter().map(member_json).collect();
     let certificates = files.certificates.iter().map(|CertInfo { kind, file, name, expires_at }| {
         json!({ "kind": kind, "file": file, "name": name, "expires_at": expires_at })
     });
-    let plan: Vec<_> = status.config.plan.steps.iter().map(members::step_json).collect();
+    let plan: Vec<_> = status.config.plan.steps.iter().map(step_json).collect();
 
     json!({
         "node": status.node.0,
@@ -234,6 +234,25 @@ pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
         "certificates": certificates.collect::<Vec<_>>(),
         "reload_errors": files.reload_errors,
     })
+}
+
+fn member_json(member: &Member) -> serde_json::Value {
+    let role = if member.role == Role::Voter { "voter" } else { "learner" };
+    let incarnation = match member.incarnation {
+        Incarnation::UNKNOWN => serde_json::Value::Null,
+        incarnation => incarnation.to_string().into(),
+    };
+    let key = member.key.map(|key| format!("{key:?}"));
+    json!({ "id": member.id.0, "role": role, "address": member.address, "incarnation": incarnation, "key": key })
+}
+
+fn step_json(step: &Step) -> serde_json::Value {
+    match step {
+        Step::AddLearner { id, address, .. } => json!({ "add_learner": id.0, "address": address }),
+        Step::Promote { id } => json!({ "promote": id.0 }),
+        Step::Remove { id } => json!({ "remove": id.0 }),
+        Step::UpdateAddress { id, address } => json!({ "update": id.0, "address": address }),
+    }
 }
 
 pub fn command_reply(response: Result<AdminResponse, NodeError>) -> Reply {

@@ -1,7 +1,6 @@
-//! Parses operators' membership changes, and formats members as JSON.
+//! Parses operators' membership changes.
 
-use quorate_base::{Incarnation, Member, NodeId, Role, Step};
-use serde_json::json;
+use quorate_base::{Incarnation, Member, NodeId, Step};
 
 use super::http::BadRequest;
 
@@ -66,24 +65,5 @@ fn validate_address(address: &str) -> Result<String, BadRequest> {
     match Member::is_valid_address(address) {
         true => Ok(address.to_owned()),
         false => Err("address: the member's peer address, as ADDRESS:PORT or HOST:PORT".into()),
-    }
-}
-
-pub fn member_json(member: &Member) -> serde_json::Value {
-    let role = if member.role == Role::Voter { "voter" } else { "learner" };
-    let incarnation = match member.incarnation {
-        Incarnation::UNKNOWN => serde_json::Value::Null,
-        incarnation => incarnation.to_string().into(),
-    };
-    let key = member.key.map(|key| format!("{key:?}"));
-    json!({ "id": member.id.0, "role": role, "address": member.address, "incarnation": incarnation, "key": key })
-}
-
-pub fn step_json(step: &Step) -> serde_json::Value {
-    match step {
-        Step::AddLearner { id, address, .. } => json!({ "add_learner": id.0, "address": address }),
-        Step::Promote { id } => json!({ "promote": id.0 }),
-        Step::Remove { id } => json!({ "remove": id.0 }),
-        Step::UpdateAddress { id, address } => json!({ "update": id.0, "address": address }),
     }
 }

@@ -22,7 +22,9 @@ impl Backend {
         };
         match self.peer_client.query_one(&leader, "move".into(), PEER_TIMEOUT).await {
             Ok(report) => Reply::json(200, report),
-            Err(error) => Reply::error(503, format!("the leader, node {}, was asked: {error}", leader.id.0)),
+            Err(error) => {
+                Reply::error(503, format!("the request to the leader, node {}, failed: {error}", leader.id.0))
+            }
         }
     }
 

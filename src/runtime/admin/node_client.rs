@@ -29,9 +29,9 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum NodeError {
-    #[error("the node does not answer")]
+    #[error("the node does not respond")]
     Unresponsive,
-    #[error("the plan is still under way; /status shows its steps")]
+    #[error("the plan is still in progress; /status shows its steps")]
     PlanPending,
     #[error("the node sent an unexpected response")]
     UnexpectedResponse,

@@ -27,7 +27,7 @@ pub async fn notify_when_ready(backend: &Backend) {
         let result = parse_socket_address(socket.as_encoded_bytes())
             .and_then(|socket| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &socket));
         if let Err(error) = result {
-            tracing::warn!("cannot tell the service manager that this node is ready: {error}");
+            tracing::warn!("cannot notify the service manager that this node is ready: {error}");
         }
     }
 }

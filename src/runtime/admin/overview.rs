@@ -10,30 +10,11 @@ use serde_json::{Value, json};
 use super::findings::{self, Finding};
 use super::http::{self, FileStatus};
 use super::latencies::merge_histograms;
+use super::member_status::MemberStatus;
 use super::node_client::NodeError;
 use super::peer_client::PEER_TIMEOUT;
 use super::{Backend, heatmap};
 use crate::clock;
-
-/// A member of the latest configuration, with its status report or the error from querying it.
-pub struct MemberStatus {
-    pub member: Member,
-    pub report: Result<Value, PeerError>,
-}
-
-impl MemberStatus {
-    pub fn id(&self) -> u8 {
-        self.member.id.0
-    }
-
-    pub fn status(&self) -> Option<&Value> {
-        self.report.as_ref().ok().map(|report| &report["status"])
-    }
-
-    pub fn status_number(&self, key: &str) -> u64 {
-        self.status().and_then(|status| status[key].as_u64()).unwrap_or(0)
-    }
-}
 
 impl Backend {
     /// This node's status, for its own pages and for other nodes.

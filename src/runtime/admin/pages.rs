@@ -35,7 +35,7 @@ impl Backend {
     pub async fn data_page(&self, name: &str, query: &str) -> Reply {
         match self.read_view(name).await.map(|view| view.render(name, query)) {
             Ok(Some(page)) => Reply::json(200, page),
-            Ok(None) => Reply::error(404, "there is nothing of that name"),
+            Ok(None) => Reply::error(404, "there is no such page or record"),
             Err(reply) => reply,
         }
     }

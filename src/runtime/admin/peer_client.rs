@@ -1,4 +1,4 @@
-//! Sends admin queries to other members. Uses their peer ports, because admin doors usually listen only on loopback.
+//! Sends admin queries to other members. Uses their peer ports, because admin ports usually listen only on loopback.
 
 use std::io::{self, ErrorKind};
 use std::net::ToSocketAddrs;
@@ -25,7 +25,7 @@ pub enum PeerError {
     NotRunning,
     #[error("it closed the connection: its process may have ended")]
     Closed,
-    #[error("it does not answer in time")]
+    #[error("it does not respond in time")]
     TimedOut,
     #[error(transparent)]
     Other(io::Error),
@@ -93,7 +93,7 @@ impl PeerClient {
         }
         match response["status"]["node"].as_u64() {
             Some(id) if id != u64::from(member.id.0) => {
-                Err(io::Error::other(format!("node {id} answers at its address, {}", member.address)))
+                Err(io::Error::other(format!("node {id} responds at its address, {}", member.address)))
             }
             _ => Ok(response),
         }

@@ -192,7 +192,7 @@ pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMat
     }
     paths.dedup();
     paths.extend(doors.pages().map(|(_, root)| root));
-    Err(Reply::error(404, format!("here are {}", paths.join(", "))))
+    Err(Reply::error(404, format!("not found; the paths are {}", paths.join(", "))))
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ impl Server {
         let page = &query.page[..];
         let is_public = !page.starts_with("order ") && !page.starts_with("connections ");
         if !is_public && query.signer.is_none() && !self.backend.authenticates_peers() {
-            return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin door" });
+            return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin port" });
         }
         self.peer_page(query).await.unwrap_or_else(|error| json!({ "error": error.to_string() }))
     }

@@ -17,7 +17,7 @@ use ring::hmac;
 use serde_json::json;
 
 use super::http::{Reply, Request};
-use crate::serve::random_bytes;
+use crate::entropy::random_bytes;
 
 /// The name of the token's file in the data directory.
 pub const FILE_NAME: &str = "admin-token";
@@ -119,8 +119,8 @@ impl Token {
     pub(super) fn challenge(&self, now: Nanos, permission: Permission) -> Reply {
         let file = self.file.display().to_string();
         let error = format!(
-            "the right to {permission} needs the token in {file}; run commands as a user who can read that file, open the dashboard \
-             at /#token=TOKEN, or send the header `Authorization: Bearer TOKEN`"
+            "permission to {permission} needs the token in {file}; run commands as a user who can read that file, open the \
+             dashboard at /#token=TOKEN, or send the header `Authorization: Bearer TOKEN`"
         );
         Reply::json(403, json!({ "error": error, "token_file": file, "nonce": self.nonce(now).to_string() }))
     }

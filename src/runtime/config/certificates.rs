@@ -38,9 +38,9 @@ impl Args {
                 Err(config_error("tls-crl", "needs --tls-cert, --tls-key and --tls-ca"))
             }
             (None, None, None) => Ok(None),
-            (None, ..) => Err(config_error("tls-cert", "is missing; TLS needs certificate, key and authorities")),
-            (_, None, _) => Err(config_error("tls-key", "is missing; TLS needs certificate, key and authorities")),
-            (.., None) => Err(config_error("tls-ca", "is missing; TLS needs certificate, key and authorities")),
+            (None, ..) => Err(config_error("tls-cert", "is missing; TLS needs a certificate, a key and a CA")),
+            (_, None, _) => Err(config_error("tls-key", "is missing; TLS needs a certificate, a key and a CA")),
+            (.., None) => Err(config_error("tls-ca", "is missing; TLS needs a certificate, a key and a CA")),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use quorate_pipeline::peer::DirKey;
 
 use super::{DataDir, DirError, TEMP_SUFFIX, ignore_disk_full};
-use crate::serve::random_bytes;
+use crate::entropy::random_bytes;
 
 const KEY_FILE: &str = "key";
 
@@ -38,7 +38,7 @@ impl DataDir {
         if let Err(error) = write() {
             ignore_disk_full(error).map_err(|error| self.open_error(error))?;
             tracing::warn!(
-                "{} has no space for a key, so other members will reject orders from this node",
+                "{} has no space for a key, so other members will reject admin commands from this node",
                 self.path.display()
             );
             return Ok(None);

@@ -20,10 +20,11 @@ use quorate_pipeline::stages::LoopStages;
 use quorate_replica::Replica;
 
 use super::security::Security;
-use super::{Storage, journal_error, random, random_bytes};
+use super::{Storage, journal_error};
 use crate::admin::token::Token;
 use crate::admin::{self, MetricsSource};
 use crate::config::{Config, Runtime};
+use crate::entropy::{random, random_bytes};
 use crate::exit::LoopError;
 use crate::mover::PreparedMover;
 use crate::resolver::Resolver;

@@ -118,7 +118,7 @@ pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk)
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
     let (core, channels, _) = CoreStages::new(now, opened, disk, &tuning, 2).expect("an empty log");
-    (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two lanes")))
+    (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
 pub(crate) fn build_edge(

@@ -3,7 +3,8 @@
 use anyhow::Result;
 use serde_json::Value;
 
-use super::settings::{Settings, append_list, set_bool, set_number, set_port, set_string};
+use super::settings::Settings;
+use super::values::{append_list, set_bool, set_number, set_port, set_string};
 
 pub type Setter = fn(&mut Settings, &Value) -> Result<()>;
 

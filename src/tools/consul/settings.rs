@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 
 use super::register::{Definition, Endpoint};
 use super::tls::TlsSettings;
+use super::values::append_list;
 
 /// The values of Consul's settings, before validation. Omitted settings keep their defaults.
 pub struct Settings {
@@ -114,38 +115,6 @@ impl Default for Settings {
             extra_config: None,
         }
     }
-}
-
-pub fn set_string(value: &Value, target: &mut String) -> Result<()> {
-    *target = value.as_str().context("is not a string")?.into();
-    Ok(())
-}
-
-pub fn set_bool(value: &Value, target: &mut bool) -> Result<()> {
-    let raw = value.as_bool().or_else(|| value.as_str()?.parse().ok());
-    *target = raw.context("is neither true nor false")?;
-    Ok(())
-}
-
-pub fn set_number(value: &Value, target: &mut i64) -> Result<()> {
-    let raw = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    *target = raw.context("is not a number")?;
-    Ok(())
-}
-
-pub fn set_port(value: &Value, target: &mut i64) -> Result<()> {
-    set_number(value, target)?;
-    if *target <= i64::from(u16::MAX) { Ok(()) } else { bail!("is not a port") }
-}
-
-/// Appends a string or a list of strings to `target`, splitting each string at commas.
-pub fn append_list(value: &Value, target: &mut Vec<String>) -> Result<()> {
-    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-    for item in items {
-        let item = item.as_str().context("is not a list of strings")?;
-        target.extend(item.split(',').map(|item| item.trim().to_owned()));
-    }
-    Ok(())
 }
 
 fn parse_seconds(value: &Value) -> Result<u32> {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use quorate_tls::TlsOptions;
 use serde_json::Value;
 
-use super::settings::{set_bool, set_string};
+use super::values::{set_bool, set_string};
 
 /// The TLS settings for one port, or the defaults for all ports. An omitted setting is empty or `None`.
 #[derive(Default)]

@@ -14,9 +14,9 @@ use quorate_runtime as runtime;
 use quorate_runtime::admin::token;
 use quorate_runtime::config;
 
+use crate::tools::config_file;
 use crate::tools::dev::path_error;
 use crate::tools::private_file;
-use crate::tools::serve;
 
 /// Returns the name of each listener, with the port number that the first node uses.
 fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
@@ -189,7 +189,8 @@ impl Cluster {
     /// members' addresses.
     fn load_ports(&mut self, dir: &Path, offset: Option<u16>) -> Result<()> {
         for node in &mut self.nodes {
-            let node_config = serve::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
+            let node_config =
+                config_file::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
             // A cluster created by an older release may have fewer doors.
             let has_listener =
                 |name: &str| node_config.listen.iter().any(|(listener, _)| runtime::door_name(*listener) == name);
@@ -244,7 +245,8 @@ impl Node {
             command.arg("--cores").arg(cores.to_string());
         }
         // A limit that the user has written into the configuration takes precedence.
-        let configured = serve::load_config(Some(&spec.config), config::Args::default(), config::Args::default())?;
+        let configured =
+            config_file::load_config(Some(&spec.config), config::Args::default(), config::Args::default())?;
         command.arg("--disk").arg(configured.disk_limit.unwrap_or(spec.disk).to_string());
         if program == SELF_EXE {
             // Pass these flags only to this binary, because another release may not support them.

@@ -35,7 +35,7 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let config = crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
+    let config = crate::tools::config_file::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     if config.members.len() > 1 && config.cluster.is_none() {
         bail!("cluster: every founding member needs the same cluster id; pass --cluster");
     }

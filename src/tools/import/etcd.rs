@@ -78,7 +78,7 @@ pub fn run(mut args: Args) -> Result<()> {
     }
     let cli_args = args.keys.clone();
     let mut config = match &args.flags[..] {
-        [] => crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?,
+        [] => crate::tools::config_file::load_config(args.config.as_deref(), args.keys, config::Args::default())?,
         flags => crate::tools::etcd::build_config(flags)?,
     };
     if config.members.len() > 1 && config.cluster.is_none() {
@@ -118,7 +118,7 @@ pub fn run(mut args: Args) -> Result<()> {
 }
 
 /// Downloads a snapshot from the first server that responds, into a temporary file on the file system of `data_dir`.
-fn fetch(move_config: &mover::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
+fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
     let data_dir = std::path::absolute(data_dir).with_context(|| data_dir.display().to_string())?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
     let context = || format!("cannot write a temporary file in {}", dir.display());

@@ -65,7 +65,7 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let (_, report, _) = doctor(&cluster, &["--data", path_str(&cluster.dir.join("elsewhere"))]);
     assert!(about(&report, "node")[0].starts_with("ok: node 1 runs here, as process"), "{report:#}");
     assert!(about(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
-    for part in ["quorate_commit_index", "\"commit\":", "admin door at", "members = ["] {
+    for part in ["quorate_commit_index", "\"commit\":", "admin port at", "members = ["] {
         assert!(archive.contains(part), "no {part:?} in the archive");
     }
     assert!(!archive.contains(secret.trim()));

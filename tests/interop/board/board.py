@@ -106,7 +106,7 @@ def main(program, shots=None):
         browser.look("broken-overview")
         follower = next(node for node in nodes if node["id"] != leader and node["admin"] not in browser.driver.current_url)
         os.kill(follower["pid"], signal.SIGKILL)
-        browser.sees("1 of 3 voters answer", "nothing can be written", seconds=15)
+        browser.sees("1 of 3 voters respond", "nothing can be written", seconds=15)
         browser.look("lost-overview")
         moves.trip(browser, program)
         assert not browser.wrong, "\n".join(browser.wrong)

@@ -19,7 +19,7 @@ const PATIENCE = 2;
 
 let cluster = null;
 let failed = 0;
-/// The members' admin doors at the time when this page was loaded: the browser allows requests only to them.
+/// The members' admin ports at the time when this page was loaded: the browser allows requests only to them.
 let doors = null;
 
 const place = () => {

@@ -300,7 +300,7 @@ impl Execution {
         }
         assert!(
             self.cluster.processes.iter().all(|process| process.page_requests.is_empty()),
-            "an outsider has reached the admin door"
+            "an outsider has reached the admin port"
         );
     }
 }

@@ -1,0 +1,26 @@
+//! The status that one member has reported.
+
+use quorate_base::Member;
+use serde_json::Value;
+
+use super::peer_client::PeerError;
+
+/// A member of the latest configuration, with its status report or the error from querying it.
+pub struct MemberStatus {
+    pub member: Member,
+    pub report: Result<Value, PeerError>,
+}
+
+impl MemberStatus {
+    pub fn id(&self) -> u8 {
+        self.member.id.0
+    }
+
+    pub fn status(&self) -> Option<&Value> {
+        self.report.as_ref().ok().map(|report| &report["status"])
+    }
+
+    pub fn status_number(&self, key: &str) -> u64 {
+        self.status().and_then(|status| status[key].as_u64()).unwrap_or(0)
+    }
+}
