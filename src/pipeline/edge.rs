@@ -467,6 +467,8 @@ impl Edge {
     /// renewal.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
+        // Stop at the first full channel, because sending a later kind of request would break that order. The flag stays set
+        // unless everything was sent.
         self.is_backpressured = true;
         if !pending.local_reads.items.is_empty() {
             if self.channels.to_apply.free_slots() == 0 {

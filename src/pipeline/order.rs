@@ -265,12 +265,15 @@ impl Order {
         self.apply_feed.waits_for_apply() && !self.channels.apply.1.is_empty()
     }
 
+    /// Processes all input, proposes new batches, and sends the output. Returns the time of the next turn without new input.
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> Turn {
         if self.halt_reason.is_some() {
             return Turn::IDLE;
         }
         self.flush_channels();
         self.announce_members();
+        // Read all input before proposing. Acknowledgements may free space for another batch, and that batch should hold every
+        // command that has arrived.
         self.drain_peer_events(now);
         self.drain_store_events(now);
         self.drain_apply_events(now);
@@ -292,6 +295,7 @@ impl Order {
         self.announce_members(); // The peer stage needs new keys before the next peer connects.
         self.timings.on_committed(now, self.replica.commit());
         let next_publish_at = self.timings.publish(now);
+        // All messages of this turn go to the peer stage in one hand-over.
         self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
             let messages = std::mem::take(&mut self.outbox);

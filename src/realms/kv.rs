@@ -397,6 +397,7 @@ impl Realm for Kv {
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let inconsistent = |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
+        // Reset all derived state. Keep the loaded tables and history, and the settings that belong to this node.
         let (tables, history) = (std::mem::take(&mut self.store.tables), std::mem::take(&mut self.store.history));
         let (auto_compact_limit, history_space, watch_detail) =
             (self.leader.auto_compact_limit, self.leader.history_space, self.watch_detail.get());
@@ -413,10 +414,11 @@ impl Realm for Kv {
         let mut next_word = || words.next().ok_or_else(|| inconsistent("its counters' size"));
         self.auth = auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("users and roles"))?;
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
-        self.maintenance = maintenance.ok_or_else(|| inconsistent("alarms and allowance"))?;
+        self.maintenance = maintenance.ok_or_else(|| inconsistent("the alarms and the quota"))?;
         self.move_state =
             MoveState::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("the record of a move"))?;
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
+        // The order of these words is part of the snapshot format.
         self.store.revision = next_word()?;
         self.store.compacted = next_word()?;
         self.store.live_keys = next_word()?;

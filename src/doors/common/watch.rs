@@ -421,10 +421,12 @@ impl Watches {
             self.hits.clear();
             return true;
         }
+        // `group_offset`, `hits` and `sent_hits` record where the previous call stopped.
         let mut rest = &changes[self.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
             let has_events = group.event_count != ops::EVENTS_OMITTED;
             let mut visited = if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
+            // If the events are missing or match too many watches, each watch reads them from the history instead.
             if !has_events || visited > MATCHES_MAX {
                 visited += self.ranges.len();
                 let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();

@@ -147,6 +147,8 @@ impl Order {
         }
     }
 
+    /// Runs at the end of each turn. Announces changes of the cluster to the other stages, checks the disk space, requests a
+    /// checkpoint if one is due, and compacts the log.
     pub(super) fn maintain(&mut self, now: Nanos) {
         self.persist_commit_index(now);
         let serving = self.replica.is_serving(now);
@@ -186,6 +188,7 @@ impl Order {
         } else {
             self.replica.log().tail_len_within(retained_batches, retained_bytes)
         };
+        // Compact the log by moving its base to a newer checkpoint.
         if !self.snapshots.is_rebasing()
             && let Some(base) = self.replica.next_base(retained_batches, !self.disk_space.is_log_full())
         {

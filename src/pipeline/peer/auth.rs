@@ -252,6 +252,7 @@ impl Peers {
         inbound: &mut Inbound,
         input: &mut &[u8],
     ) -> Result<Option<(Hello, Option<Fingerprint>)>, &'static str> {
+        // The first call reads the hello. If both sides have a secret, it sends a challenge, and a later call reads the response.
         if inbound.challenge.is_none() {
             let Some(hello) = Hello::decode(input)? else { return Ok(None) };
             if !self.is_certificate_valid_for(inbound.identity.as_deref(), hello.from.id, inbound.address) {
@@ -280,7 +281,7 @@ impl Peers {
                 }
             };
             let local_nonce = self.auth.callee_nonce(self.member_id.id);
-            let secrets = self.auth.secrets.as_ref().expect("there is no challenge without");
+            let secrets = self.auth.secrets.as_ref().expect("a challenge requires a secret");
             Authenticator::write_challenge(secrets, self.cluster, &peer_nonce, &local_nonce, &mut inbound.reply);
             inbound.challenge = Some((hello, local_nonce));
         }

@@ -140,6 +140,7 @@ impl Peers {
 
     /// Handles a query that precedes the hello, at most once per connection. Returns true if more input is needed.
     pub(super) fn handle_query(&mut self, inbound: &mut Inbound, input: &mut &[u8]) -> Result<bool, &'static str> {
+        // A query that needs authentication takes two calls: the first sends a challenge, and the second verifies the response.
         let (query, signer) = if let QueryState::Challenged(nonce, query) = &inbound.query_state {
             let Some(signer) = self.authenticate_query(nonce, query, input)? else { return Ok(true) };
             (query.clone(), signer)

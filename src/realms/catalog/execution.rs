@@ -202,6 +202,8 @@ impl Catalog {
         let is_txn = flags & FLAG_TXN != 0;
         self.execution.caller = caller;
         self.execution.offset = self.execution.offset.max(payload.len() - header.0.len());
+        // Each iteration finishes the cascading steps of the previous operation, and then applies the next operation. The
+        // function may return `Pending` between the two, because `self.execution` holds all progress.
         let mut steps_left = STEPS_PER_TURN;
         loop {
             let mut fields = FieldReader(payload.get(self.execution.offset..).unwrap_or_default());
@@ -232,6 +234,8 @@ impl Catalog {
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             };
+            // Saving the state makes later writes copy their pages. A last operation on one key skips that cost: if the command
+            // has no earlier operation, there is nothing to roll back, and otherwise the state is already saved.
             let is_small = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
             if !(is_small && fields.0.is_empty()) {
                 self.save_state();
@@ -247,6 +251,7 @@ impl Catalog {
             if !is_txn && !returns_result {
                 self.execution.results.clear();
             }
+            // In a transaction, an unmet condition is an error, which rolls back all operations.
             let outcome = if is_txn {
                 outcome.and_then(|outcome| if outcome { Ok(true) } else { Err(condition_failed(&op)) })
             } else {

@@ -137,7 +137,11 @@ impl ReadView {
 }
 
 impl Store {
+    /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk is complete.
     fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, mut visitor: impl FnMut(&KeyChange<'_>)) -> bool {
+        // A history entry stores the version that it replaced, not the one that it wrote. The version that a change wrote is thus
+        // in the next change of the same key or, if there is none, in the table. The first phases link the changes of each key,
+        // so that the last phase finds that version in one step.
         let initial_budget = *visits;
         while !self.should_yield(*visits, initial_budget) {
             match std::mem::take(&mut cursor.phase) {
@@ -166,6 +170,8 @@ impl Store {
                 Phase::LinkChanges(mut position) => {
                     for entry in self.history.iter_from(position).take(*visits) {
                         cursor.next_distances.push(0);
+                        // If the previous change of this key is after the compaction, link it to this one. Otherwise this entry
+                        // holds the key's base version.
                         if let Some(predecessor) =
                             entry.previous.and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
                         {
@@ -213,6 +219,7 @@ impl Store {
                     if change.revision > self.revision {
                         return true; // The change belongs to an unfinished command.
                     }
+                    // The sub-revision is the distance from the first change of the same revision.
                     let prior = position.checked_sub(1).and_then(|prior| self.history.entry(prior));
                     let is_same_revision = prior.is_some_and(|prior| Change::parse(prior).revision == change.revision);
                     let first_change =

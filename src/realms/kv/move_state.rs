@@ -298,10 +298,12 @@ impl Kv {
     fn execute_move(&mut self, ctx: &ApplyContext, command: MoveOp, effects: &mut Effects) -> Result<u16, Status> {
         use Phase::{Fencing, Following, Leading, Loading, Returning};
         let is_unused = self.store.revision == 1 && !self.auth.is_enabled();
+        // The primary may change only at a revision that both systems have completely. Otherwise a write would be lost.
         let is_current = |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
         match (self.move_state.phase, command) {
             (_, MoveOp::Claim) => self.move_state.owner += 1,
             (_, MoveOp::GetState) => {}
+            // Loading. A load discards all data, so it must not start on a cluster that has its own.
             (Phase::None, MoveOp::Start { .. }) if !is_unused => return Err(Status::Stale),
             (Phase::None | Loading | Following, MoveOp::Start { cluster_id }) if !self.move_state.is_sealed => {
                 let state = &mut self.move_state;
@@ -315,12 +317,14 @@ impl Kv {
                 self.store.revision = self.store.revision.max(revision).max(compacted);
                 (self.store.compacted, self.is_freeing, self.move_state.phase) = (compacted, true, Following);
             }
+            // Following. Changes still arrive while fencing, up to the source's last revision.
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
                 self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
             }
             (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => self.copy_leases(&leases, ctx.ticks, effects),
             (Loading | Following, MoveOp::SetAuth { users, secret }) => self.copy_users(users, secret, effects)?,
             (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => self.compact(revision)?,
+            // The switch: Following -> Fencing -> Leading. `Abort` returns to the phase before an unfinished switch or rollback.
             (Following, MoveOp::Prepare { password, creates_root }) if !self.move_state.is_sealed => {
                 let state = &mut self.move_state;
                 (state.is_sealed, state.password, state.created_root) = (true, password, creates_root);
@@ -340,6 +344,7 @@ impl Kv {
                 self.take_over(Leading, ctx.ticks);
             }
             (Leading, MoveOp::Sealed) => self.move_state.is_sealed = true,
+            // Compacted history is kept until the source has received it, so this may allow freeing it.
             (Leading | Returning, MoveOp::Replicated { revision }) => {
                 self.is_freeing |= self.move_state.replicated_revision < self.store.compacted;
                 self.move_state.replicated_revision = self.move_state.replicated_revision.max(revision);
@@ -348,6 +353,7 @@ impl Kv {
                 self.move_state.close_reason.get_or_insert(reason);
                 self.is_freeing = true;
             }
+            // The rollback: Leading -> Returning -> Following.
             (Leading, MoveOp::Return) if self.move_state.is_sealed && self.move_state.is_reverse_replicating() => {
                 self.move_state.phase = Returning
             }
@@ -366,6 +372,7 @@ impl Kv {
                 drop(self.move_state.verification.take_if(|verification| verification.failure.is_none()))
             }
             (Loading | Following | Leading, MoveOp::Finish) if self.move_state.partial_changes == 0 => {
+                // Keep the counters, so that they never repeat in a later move.
                 let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
                 self.move_state = MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
                 self.store.tables[META].remove(COMPARISON_KEY);

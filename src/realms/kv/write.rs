@@ -22,6 +22,8 @@ use crate::reply::{self, Status};
 use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
 impl Kv {
+    /// Starts or continues a `WRITE`. Each operation is authorized, planned, executed and committed before the next one starts.
+    /// If the turn's budget runs out, `self.execution` keeps the progress for the next call.
     pub(super) fn apply_write(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let Some(write) = Write::open(command.payload) else {
             reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
@@ -356,6 +358,7 @@ impl Kv {
             self.finish_deletion(exec, effects);
             return Progress::Done;
         }
+        // Collect the keys first, because the table cannot change during a scan.
         let next = self.store.scan(range, LATEST, visits, |key, version| {
             if keys.len() == DELETES_PER_TURN || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 stop_key = Some(key.to_vec());
@@ -372,6 +375,7 @@ impl Kv {
             self.delete_key(key, with_previous, exec, effects);
             copy_cost += self.take_copy_cost();
         }
+        // Continue at the first key that was not deleted. The deletions, the collection or the scan may have stopped first.
         let next = rest.next().cloned().or(stop_key).or(next);
         if next.is_some() {
             if let Some(scan) = &mut exec.scan {
