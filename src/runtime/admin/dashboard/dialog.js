@@ -1,54 +1,54 @@
 // Explains a change before it is made, and asks the user to confirm it.
 
-import { ask, el } from "/dashboard/page.js";
+import { request, el } from "/dashboard/page.js";
 
 /// The longest wait for a change, in milliseconds; the cluster may take longer for it.
-const PATIENCE = 10_000;
+const TIMEOUT_MS = 10_000;
 
-/// Orders a change. Links and forms cannot send this header. Returns `null` if the change is still under way.
-export async function order(method, path) {
+/// Sends a command. Links and forms cannot send this header. Returns `null` if the change is still in progress.
+export async function sendCommand(method, path) {
   try {
-    const said = await ask(path, { method, headers: { "X-Quorate": "dashboard" }, signal: AbortSignal.timeout(PATIENCE) });
-    return said.done === false ? null : said;
-  } catch (why) {
-    if (why.name === "TimeoutError") return null;
-    throw why;
+    const response = await request(path, { method, headers: { "X-Quorate": "dashboard" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    return response.done === false ? null : response;
+  } catch (error) {
+    if (error.name === "TimeoutError") return null;
+    throw error;
   }
 }
 
-/// `words` explain the change and its consequences. `act` makes it, and returns the result as text. The user must
-/// first tick all checkboxes among the words. Without `act`, the dialog only shows the words.
-export function propose(title, words, agree, act) {
-  const told = el("p", { role: "status" });
-  const go = el("button", { class: "go" }, agree);
-  const back = el("button", { autofocus: true }, act ? "Cancel" : "Close");
-  const box = el("dialog", { "aria-labelledby": "proposed" },
-    el("h2", { id: "proposed" }, title), words.filter(Boolean).map((text) => el("p", {}, text)), told,
-    el("p", { class: "choice" }, back, act && go));
+/// `paragraphs` explain the change and its consequences. `action` makes it, and returns the result as text. The user must
+/// first tick all checkboxes among the paragraphs. Without `action`, the dialog only shows them.
+export function confirmChange(title, paragraphs, label, action) {
+  const status = el("p", { role: "status" });
+  const confirmButton = el("button", { class: "go" }, label);
+  const closeButton = el("button", { autofocus: true }, action ? "Cancel" : "Close");
+  const dialog = el("dialog", { "aria-labelledby": "proposed" },
+    el("h2", { id: "proposed" }, title), paragraphs.filter(Boolean).map((text) => el("p", {}, text)), status,
+    el("p", { class: "choice" }, closeButton, action && confirmButton));
   let isRunning = false;
-  const allow = () => (go.disabled = isRunning || box.querySelector("[type=checkbox]:not(:checked)") !== null);
-  const say = (text, kind) => {
-    told.textContent = text;
-    told.className = kind;
+  const updateButton = () => (confirmButton.disabled = isRunning || dialog.querySelector("[type=checkbox]:not(:checked)") !== null);
+  const setStatus = (text, kind) => {
+    status.textContent = text;
+    status.className = kind;
   };
-  go.onclick = async () => {
+  confirmButton.onclick = async () => {
     isRunning = true;
-    allow();
-    say("In progress.", "quiet");
+    updateButton();
+    setStatus("In progress.", "quiet");
     try {
-      say(await act(), "well");
-      go.remove();
-      back.textContent = "Close";
-    } catch (why) {
-      say(`${why.isUnknown ? "Unknown" : "Not done"}: ${why.message}.`, "bad");
+      setStatus(await action(), "well");
+      confirmButton.remove();
+      closeButton.textContent = "Close";
+    } catch (error) {
+      setStatus(`${error.isUnknown ? "Unknown" : "Not done"}: ${error.message}.`, "bad");
       isRunning = false;
-      allow();
+      updateButton();
     }
   };
-  back.onclick = () => box.close();
-  box.onchange = allow;
-  allow();
-  box.onclose = () => box.remove();
-  document.body.append(box);
-  box.showModal();
+  closeButton.onclick = () => dialog.close();
+  dialog.onchange = updateButton;
+  updateButton();
+  dialog.onclose = () => dialog.remove();
+  document.body.append(dialog);
+  dialog.showModal();
 }

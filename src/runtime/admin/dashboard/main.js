@@ -1,7 +1,7 @@
 // Selects the page, updates it once a second, and switches to another member if this node fails.
 
 import { clients } from "/dashboard/clients.js";
-import { ask, el, morph, show, takeToken, token } from "/dashboard/page.js";
+import { request, el, morph, show, takeToken, token } from "/dashboard/page.js";
 import { data } from "/dashboard/data.js";
 import { latency } from "/dashboard/latency.js";
 import { move } from "/dashboard/move.js";
@@ -15,78 +15,78 @@ const PAGES = [
 ];
 
 /// After this many failed requests in a row the node counts as dead.
-const PATIENCE = 2;
+const FAILURES_MAX = 2;
 
 let cluster = null;
-let failed = 0;
+let failures = 0;
 /// The members' admin ports at the time when this page was loaded: the browser allows requests only to them.
-let doors = null;
+let adminUrls = null;
 
-const place = () => {
+const route = () => {
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   return { path, query };
 };
 
-function draw(moved) {
-  const { path, query } = place();
-  const [own, title, page, live] = PAGES.find(([name]) => name === path.split("/")[0]) ?? PAGES[0];
+function draw(hasNavigated) {
+  const { path, query } = route();
+  const [pageName, title, page, live] = PAGES.find(([name]) => name === path.split("/")[0]) ?? PAGES[0];
   document.title = `${title} · quorate`;
   const links = PAGES.map(([name, text]) =>
-    el("a", { href: `#/${name}`, "aria-current": name === own ? "page" : null }, text));
+    el("a", { href: `#/${name}`, "aria-current": name === pageName ? "page" : null }, text));
   morph(document.querySelector("nav"), el("nav", { "aria-label": "Pages" }, links));
-  if (cluster && (live || moved)) page(cluster, path, query, moved);
+  if (cluster && (live || hasNavigated)) page(cluster, path, query, hasNavigated);
 }
 
-function say(text, lost = false) {
+function setStatus(text, isLost = false) {
   const source = document.getElementById("source");
   if (source.textContent !== text) source.textContent = text;
-  source.className = lost ? "lost" : "";
+  source.className = isLost ? "lost" : "";
 }
 
-async function look() {
+async function refresh() {
   if (document.hidden) return;
   try {
     const first = cluster === null;
-    cluster = await ask("/cluster");
-    failed = 0;
+    cluster = await request("/cluster");
+    failures = 0;
     const now = cluster.members.map((member) => member.admin).filter(Boolean);
-    doors ??= now;
-    if (now.some((door) => !doors.includes(door)) && !isInUse()) return location.reload();
-    const [, from] = /(?:^|&)from=(\d+)/.exec(place().query) ?? [];
-    say(`live from node ${cluster.queried_node}` + (from ? `, since node ${from} stopped responding` : ""));
+    adminUrls ??= now;
+    if (now.some((url) => !adminUrls.includes(url)) && !isInUse()) return location.reload();
+    const [, from] = /(?:^|&)from=(\d+)/.exec(route().query) ?? [];
+    setStatus(`live from node ${cluster.queried_node}` + (from ? `, since node ${from} stopped responding` : ""));
     draw(first);
-  } catch (why) {
-    if (why.refused) {
-      say("");
-      return show(el("h1", {}, "You lack permission to view this cluster."), el("p", { class: "quiet" }, `${why.message}.`));
+  } catch (error) {
+    if (error.refused) {
+      setStatus("");
+      return show(el("h1", {}, "You lack permission to view this cluster."), el("p", { class: "quiet" }, `${error.message}.`));
     }
-    failed += 1;
-    const asked = cluster ? `node ${cluster.queried_node}` : "this node";
-    say(`${asked} does not respond; this page is out of date`, true);
-    if (failed >= PATIENCE) await goOn();
+    failures += 1;
+    const nodeName = cluster ? `node ${cluster.queried_node}` : "this node";
+    setStatus(`${nodeName} does not respond; this page is out of date`, true);
+    if (failures >= FAILURES_MAX) await failOver();
   }
 }
 
 /// The user has typed something, or has a dialog open.
 const isInUse = () =>
-  document.querySelector("dialog") !== null || [...document.querySelectorAll("input")].some((one) => one.value !== one.defaultValue);
+  document.querySelector("dialog") !== null || [...document.querySelectorAll("input")].some((input) => input.value !== input.defaultValue);
 
-/// Opens the same page at another member that answers, if this browser can reach one.
-async function goOn() {
-  const isHere = (host) => ["localhost", "127.0.0.1", "[::1]"].includes(host);
-  const others = (cluster?.members ?? []).filter((member) => member.id !== cluster.queried_node && doors.includes(member.admin));
-  const within = others.filter(({ admin }) => !isHere(new URL(admin).hostname) || isHere(location.hostname));
-  const alive = within.map(async ({ admin }) => {
+/// Opens the same page at another member that responds, if this browser can reach one.
+async function failOver() {
+  const isLoopback = (host) => ["localhost", "127.0.0.1", "[::1]"].includes(host);
+  const others = (cluster?.members ?? []).filter((member) => member.id !== cluster.queried_node && adminUrls.includes(member.admin));
+  const reachable = others.filter(({ admin }) => !isLoopback(new URL(admin).hostname) || isLoopback(location.hostname));
+  const alive = reachable.map(async ({ admin }) => {
     await fetch(`${admin}/healthz`, { mode: "no-cors", signal: AbortSignal.timeout(1500) });
     return admin;
   });
   const next = await Promise.any(alive).catch(() => null);
-  const { path, query } = place();
+  const { path, query } = route();
   const rest = query.replace(/&?from=\d+/, "");
   // A token that ends with an address is valid only there.
   const shared = token()?.includes("@") === false ? `&token=${token()}` : "";
   if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.queried_node}${shared}`);
-  else say(`node ${cluster?.queried_node ?? ""} does not respond, and no other member can be reached from here; trying again`, true);
+  else setStatus(`node ${cluster?.queried_node ?? ""} does not respond, and no other member can be reached from here; trying again`, true);
 }
 
 window.addEventListener("hashchange", () => {
@@ -94,10 +94,10 @@ window.addEventListener("hashchange", () => {
   draw(true);
   document.getElementById("main").focus({ preventScroll: true });
 });
-document.addEventListener("visibilitychange", look);
+document.addEventListener("visibilitychange", refresh);
 takeToken();
 draw(false);
 for (;;) {
-  await look();
+  await refresh();
   await new Promise((done) => setTimeout(done, 1000));
 }

@@ -3,28 +3,28 @@
 /// Makes an element. Strings among `children` always become plain text: no function here parses HTML.
 export function el(name, props = {}, ...children) {
   const svg = ["svg", "path", "polyline", "rect", "line"].includes(name);
-  const made = svg ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
+  const element = svg ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
   for (const [key, value] of Object.entries(props)) {
-    if (key.startsWith("on")) made[key] = value;
-    else if (value !== undefined && value !== null && value !== false) made.setAttribute(key, value === true ? "" : value);
+    if (key.startsWith("on")) element[key] = value;
+    else if (value !== undefined && value !== null && value !== false) element.setAttribute(key, value === true ? "" : value);
   }
-  made.append(...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false));
-  return made;
+  element.append(...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false));
+  return element;
 }
 
-/// Changes `now` into `next`, touching only what differs: focus, selection and scrolling stay.
-export function morph(now, next) {
-  if (now.nodeName !== next.nodeName || now.nodeType !== next.nodeType) return now.replaceWith(next);
-  if (now.nodeType !== Node.ELEMENT_NODE) {
-    if (now.data !== next.data) now.data = next.data;
+/// Changes `current` into `next`, touching only what differs: focus, selection and scrolling stay.
+export function morph(current, next) {
+  if (current.nodeName !== next.nodeName || current.nodeType !== next.nodeType) return current.replaceWith(next);
+  if (current.nodeType !== Node.ELEMENT_NODE) {
+    if (current.data !== next.data) current.data = next.data;
     return;
   }
-  for (const { name } of [...now.attributes]) if (!next.hasAttribute(name)) now.removeAttribute(name);
-  for (const { name, value } of next.attributes) if (now.getAttribute(name) !== value) now.setAttribute(name, value);
-  for (const event of ["onclick", "onsubmit", "onchange"]) now[event] = next[event];
-  const [old, fresh] = [[...now.childNodes], [...next.childNodes]];
-  fresh.forEach((child, at) => (old[at] ? morph(old[at], child) : now.append(child)));
-  old.slice(fresh.length).forEach((child) => child.remove());
+  for (const { name } of [...current.attributes]) if (!next.hasAttribute(name)) current.removeAttribute(name);
+  for (const { name, value } of next.attributes) if (current.getAttribute(name) !== value) current.setAttribute(name, value);
+  for (const event of ["onclick", "onsubmit", "onchange"]) current[event] = next[event];
+  const [oldChildren, newChildren] = [[...current.childNodes], [...next.childNodes]];
+  newChildren.forEach((child, at) => (oldChildren[at] ? morph(oldChildren[at], child) : current.append(child)));
+  oldChildren.slice(newChildren.length).forEach((child) => child.remove());
 }
 
 /// Updates the content of a page in place.
@@ -40,12 +40,12 @@ export const PROTOCOLS = {
 };
 export const KINDS = { write: "writes", read: "reads", read_local: "local reads" };
 
-const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const exact = new Intl.NumberFormat("en", { minimumFractionDigits: 2, maximumFractionDigits: 2 });
+const integerFormat = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const decimalFormat = new Intl.NumberFormat("en", { minimumFractionDigits: 2, maximumFractionDigits: 2 });
 
-export const number = (value) => whole.format(value);
-export const rate = (value) => (value > 0 && value < 1 ? "< 1" : whole.format(value));
-export const millis = (seconds) => exact.format(seconds * 1000);
+export const number = (value) => integerFormat.format(value);
+export const rate = (value) => (value > 0 && value < 1 ? "< 1" : integerFormat.format(value));
+export const millis = (seconds) => decimalFormat.format(seconds * 1000);
 
 export function bytes(value) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -61,8 +61,8 @@ export function table(caption, columns, rows, attributes = () => ({})) {
   const head = columns.map(([title, , kind]) => el("th", { scope: "col", class: kind }, title));
   const row = (one) => {
     const cells = columns.map(([title, cell, kind], at) => {
-      const made = cell(one);
-      const [content, more] = at && Array.isArray(made) ? made : [made];
+      const element = cell(one);
+      const [content, more] = at && Array.isArray(element) ? element : [element];
       const props = { class: [kind, more].filter(Boolean).join(" ") || null, "data-label": title };
       return at ? el("td", props, content) : el("th", { scope: "row", class: kind }, content);
     });
@@ -83,11 +83,11 @@ export function takeToken() {
   history.replaceState(null, "", location.hash.slice(0, found.index) || "#/");
 }
 
-/// Returns this node's answer, or throws its error.
-export async function ask(path, options = {}) {
+/// Returns this node's response, or throws its error.
+export async function request(path, options = {}) {
   const headers = { ...options.headers, ...(token() && { Authorization: `Bearer ${token()}` }) };
-  const answer = await fetch(path, { signal: AbortSignal.timeout(5000), ...options, headers });
-  const said = await answer.json();
-  if (!answer.ok) throw Object.assign(new Error(said.error ?? answer.statusText), { refused: answer.status === 403 });
-  return said;
+  const response = await fetch(path, { signal: AbortSignal.timeout(5000), ...options, headers });
+  const body = await response.json();
+  if (!response.ok) throw Object.assign(new Error(body.error ?? response.statusText), { refused: response.status === 403 });
+  return body;
 }

@@ -1,19 +1,19 @@
-// Keys and values. They travel as strings with one letter per byte, and are shown in readable forms.
+// Keys and values. They travel as strings with one character per byte, and are shown in readable forms.
 
 import { bytes, el } from "/dashboard/page.js";
 
-const raw = (letters) => Uint8Array.from(letters, (letter) => letter.charCodeAt(0));
-export const text = (letters) => new TextDecoder().decode(raw(letters));
-export const letters = (typed) => String.fromCharCode(...new TextEncoder().encode(typed));
-export const coded = (all) => all.replace(/[^\w.~\/-]/g, (one) => "%" + one.charCodeAt(0).toString(16).padStart(2, "0"));
-const decoded = (path) => path.replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
+const raw = (toByteString) => Uint8Array.from(toByteString, (character) => character.charCodeAt(0));
+export const text = (toByteString) => new TextDecoder().decode(raw(toByteString));
+export const toByteString = (typed) => String.fromCharCode(...new TextEncoder().encode(typed));
+export const percentEncode = (all) => all.replace(/[^\w.~\/-]/g, (one) => "%" + one.charCodeAt(0).toString(16).padStart(2, "0"));
+const percentDecode = (path) => path.replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
 
 /// A field of a query in an address.
-export const field = (query, name) => decoded(new RegExp(`(?:^|&)${name}=([^&]*)`).exec(query)?.[1] ?? "");
+export const field = (query, name) => percentDecode(new RegExp(`(?:^|&)${name}=([^&]*)`).exec(query)?.[1] ?? "");
 
 /// The readable forms of a value: text, JSON and hexadecimal digits, as far as they apply.
-export function ways(told) {
-  const all = raw(told.bytes);
+export function formats(stored) {
+  const all = raw(stored.bytes);
   const found = {};
   try {
     const plain = new TextDecoder("utf-8", { fatal: true }).decode(all);
@@ -28,12 +28,12 @@ export function ways(told) {
   return found;
 }
 
-export function value(told) {
-  if (!told) return el("p", { class: "note" }, "It has no value.");
-  if (told.length === 0) return el("p", { class: "note" }, "It is empty.");
-  const all = ways(told);
+export function value(stored) {
+  if (!stored) return el("p", { class: "note" }, "It has no value.");
+  if (stored.length === 0) return el("p", { class: "note" }, "It is empty.");
+  const all = formats(stored);
   const names = Object.keys(all);
-  const part = told.length > told.bytes.length ? `, of which the first ${bytes(told.bytes.length)} are shown` : "";
+  const part = stored.length > stored.bytes.length ? `, of which the first ${bytes(stored.bytes.length)} are shown` : "";
   const content = el("pre", { tabindex: "0", "aria-label": "Value" });
   const tabs = names.map((name) => el("button", { onclick: () => choose(name) }, name));
   const choose = (name) => {
@@ -42,7 +42,7 @@ export function value(told) {
   };
   choose(all.JSON ? "JSON" : names[0]);
   return el("div", { class: "value" },
-    el("p", {}, el("span", { class: "ways" }, tabs), el("span", { class: "quiet" }, `${bytes(told.length)}${part}`)), content);
+    el("p", {}, el("span", { class: "ways" }, tabs), el("span", { class: "quiet" }, `${bytes(stored.length)}${part}`)), content);
 }
 
 function hex(all) {
@@ -50,8 +50,8 @@ function hex(all) {
   for (let at = 0; at < all.length; at += 16) {
     const line = [...all.subarray(at, at + 16)];
     const digits = line.map((byte) => byte.toString(16).padStart(2, "0")).join(" ").padEnd(47);
-    const signs = line.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
-    lines.push(`${at.toString(16).padStart(6, "0")}  ${digits}  ${signs}`);
+    const characters = line.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
+    lines.push(`${at.toString(16).padStart(6, "0")}  ${digits}  ${characters}`);
   }
   return lines.join("\n");
 }
