@@ -18,7 +18,6 @@ use quorate_wire::protobuf::{Message, put_field, put_number_always};
 use quorate_wire::schema::{Field, HasSchema, Kind, Schema};
 use serde_json::{Value, json};
 
-use crate::http2::put_frames;
 use crate::responses::{ResponseReader, format_request, percent_encode};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
@@ -343,5 +342,14 @@ impl RandomClient for GatewayClient {
 
     fn response_counts(&self) -> ResponseCounts {
         self.responses.counts
+    }
+}
+
+/// Splits content into frames. `kinds` are the types of the first frame and of the others; only the last frame has the flags.
+pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
+    let count = content.len().div_ceil(frame::SIZE_MAX);
+    for (index, part) in content.chunks(frame::SIZE_MAX).enumerate() {
+        put_frame_header(out, part.len(), kinds[index.min(1)], if index + 1 == count { flags } else { 0 }, stream);
+        out.extend_from_slice(part);
     }
 }

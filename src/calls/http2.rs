@@ -4,9 +4,10 @@
 use quorate_base::Rng;
 use quorate_doors::etcd::methods::METHODS;
 use quorate_wire::hpack;
-use quorate_wire::http2::{PREFACE, frame, put_frame_header, put_reset, put_settings, put_window_update};
+use quorate_wire::http2::{PREFACE, frame, put_reset, put_settings, put_window_update};
 
-use crate::{Dictionary, RandomClient, ReceiveError, etcd};
+use crate::etcd::{self, put_frames};
+use crate::{Dictionary, RandomClient, ReceiveError};
 
 const FRAME_NAMES: [&str; 8] =
     ["HEADERS", "HEADERS+DATA", "DATA", "RST_STREAM", "SETTINGS", "PING", "WINDOW_UPDATE", "unknown"];
@@ -89,14 +90,5 @@ impl RandomClient for FrameClient {
 
     fn call_names(&self) -> Vec<String> {
         FRAME_NAMES.map(String::from).into()
-    }
-}
-
-/// Splits content into frames. `kinds` are the types of the first frame and of the others; only the last frame has the flags.
-pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
-    let count = content.len().div_ceil(frame::SIZE_MAX);
-    for (index, part) in content.chunks(frame::SIZE_MAX).enumerate() {
-        put_frame_header(out, part.len(), kinds[index.min(1)], if index + 1 == count { flags } else { 0 }, stream);
-        out.extend_from_slice(part);
     }
 }

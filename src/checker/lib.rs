@@ -73,7 +73,7 @@ impl fmt::Display for CheckError {
                 write!(f, "register {register} is not linearizable; no order goes past {stuck:?}")
             }
             CheckError::SearchLimitReached { register, operations } => {
-                write!(f, "register {register}: the search over {operations} operations was given up")
+                write!(f, "register {register}: the search over {operations} operations was abandoned")
             }
             CheckError::RevisionOrder { reason, first, second } => {
                 write!(f, "{reason}: {first:?}, then {second:?}")
@@ -105,7 +105,7 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
         }
         let Some((earlier, highest_reply)) = highest else { continue };
         if reply.revision < highest_reply.revision {
-            return fail("an answer is older than one that ended before it began", earlier, op);
+            return fail("a response is older than one that ended before it began", earlier, op);
         }
         if is_mutation(op, reply) && reply.revision == highest_reply.revision {
             return fail("a write has the revision of a response that preceded it", earlier, op);
@@ -129,7 +129,7 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
             .is_some_and(|previous| previous != expected && !possible_writes.contains(&(op.register, previous)))
         {
             let earlier = last_writes.get(&op.register).copied().unwrap_or(op);
-            return fail("an answer contradicts the changes before its revision", earlier, op);
+            return fail("a response contradicts the changes before its revision", earlier, op);
         }
         if is_mutation(op, reply) {
             last_writes.insert(op.register, op);

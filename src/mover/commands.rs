@@ -7,9 +7,10 @@ use quorate_wire::etcd::{Member, MemberListRequest, rpc};
 
 use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;
-use crate::shared::{Shared, join_all, ms};
+use crate::ms;
+use crate::shared::{Shared, join_all};
 use crate::source::MemberStatus;
-use crate::{fence, leader, leases, load, report, switch, verification};
+use crate::{fence, leases, load, report, switch, verification};
 
 pub async fn run(shared: &Shared) {
     loop {
@@ -125,7 +126,7 @@ async fn start(shared: &Shared, restart: bool) -> Result<()> {
     }
     let cluster = check(shared, false).await?;
     if phase == Phase::None {
-        leader::claim(shared).await?;
+        claim(shared).await?;
     }
     shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop)
 }
@@ -159,4 +160,12 @@ async fn detach(shared: &Shared) -> Result<()> {
         leases::create_missing(shared).await?;
     }
     shared.commit(&MoveOp::Finish).await.map(drop)
+}
+
+/// Claims the move for this leader, after which the realm rejects the commands of earlier movers. Aborts any switch or rollback
+/// in progress, which is always safe.
+pub async fn claim(shared: &Shared) -> Result<()> {
+    let _guard = shared.copy_lock.lock(shared).await;
+    shared.commit(&MoveOp::Claim).await?;
+    shared.commit(&MoveOp::Abort).await.map(drop)
 }

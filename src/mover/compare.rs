@@ -11,7 +11,8 @@ use quorate_wire::protobuf::Message;
 use quorate_wire::schema::decode_untrusted;
 use serde_json::{Value, json};
 
-use crate::shared::{Shared, ms};
+use crate::ms;
+use crate::shared::Shared;
 
 /// The limits of the sample queue. Excess samples are skipped, because the comparison sends etcd only one read at a time.
 const SAMPLES_MAX: usize = 256;

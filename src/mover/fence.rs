@@ -16,7 +16,8 @@ use quorate_wire::etcd::{
 
 use crate::error::{Error, Result};
 use crate::leases;
-use crate::shared::{Shared, ms};
+use crate::ms;
+use crate::shared::Shared;
 use crate::source::SEAL_USER;
 
 /// A fence's alarm uses the member id `FENCE_ID_BASE` plus the fence number. The upper 32 bits spell "quor".

@@ -9,7 +9,8 @@ use quorate_wire::etcd::{WatchResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::load::{self, ChangeBatcher};
-use crate::shared::{Shared, ms};
+use crate::ms;
+use crate::shared::Shared;
 use crate::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
 use crate::translate::event_record;
 use crate::{fence, leases};

@@ -3,11 +3,12 @@
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::{MoveOp, Phase};
+use quorate_realms::kv::move_state::Phase;
 use tracing::Instrument;
 
 use crate::error::{Error, Result};
-use crate::shared::{LeaderState, Shared, ms};
+use crate::ms;
+use crate::shared::{LeaderState, Shared};
 use crate::{commands, fence, follow, leases, load, reverse_replication, verification};
 
 /// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
@@ -54,7 +55,7 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
     let phases = async {
         shared.wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0).await;
         if shared.leader.borrow().owner == 0 {
-            claim(shared).await?;
+            commands::claim(shared).await?;
         }
         let claim_lost = async {
             shared.wait_until(|| shared.leader.borrow().owner == 0).await;
@@ -76,14 +77,6 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
 async fn infallible(task: impl Future<Output = ()>) -> Result<()> {
     task.await;
     Ok(())
-}
-
-/// Claims the move for this leader, after which the realm rejects the commands of earlier movers. Aborts any switch or rollback
-/// in progress, which is always safe.
-pub async fn claim(shared: &Shared) -> Result<()> {
-    let _guard = shared.copy_lock.lock(shared).await;
-    shared.commit(&MoveOp::Claim).await?;
-    shared.commit(&MoveOp::Abort).await.map(drop)
 }
 
 async fn run_modes(shared: &Shared) {

@@ -12,7 +12,8 @@ use quorate_wire::etcd::{
 use quorate_wire::protobuf::Message;
 
 use crate::error::{Error, Result};
-use crate::shared::{Shared, join_all, ms};
+use crate::ms;
+use crate::shared::{Shared, join_all};
 use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of lease calls in flight.

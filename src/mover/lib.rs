@@ -126,3 +126,7 @@ impl Mover {
         (self.shared.links.borrow_mut().take_requests(), if can_start_relay { now } else { deadline })
     }
 }
+
+const fn ms(millis: u64) -> Nanos {
+    Nanos(millis * 1_000_000)
+}

@@ -10,7 +10,7 @@ use quorate_wire::client::{GrpcClient, GrpcEvent};
 
 use crate::config::Config;
 use crate::error::CallError;
-use crate::shared::ms;
+use crate::ms;
 
 pub type LinkId = u64;
 

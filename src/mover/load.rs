@@ -12,7 +12,8 @@ use quorate_wire::etcd::{EmptyRequest, SnapshotResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::leases;
-use crate::shared::{CommitReply, LoadProgress, Shared, ms};
+use crate::ms;
+use crate::shared::{CommitReply, LoadProgress, Shared};
 use crate::snapshot::{self, ChecksumVerifier, Spool};
 
 /// The size limits of one command, which keep its apply turn short. A single change may exceed `BYTES_MAX`.

@@ -52,7 +52,7 @@ pub enum MoveCommand {
 
 impl MoveCommand {
     /// The default limit on the write pause. It leaves time to abort a rollback within one second.
-    pub const PAUSE_MAX: Nanos = crate::shared::ms(900);
+    pub const PAUSE_MAX: Nanos = crate::ms(900);
     pub const SWITCH: MoveCommand =
         MoveCommand::Switch { ignore_clients: false, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };

@@ -13,7 +13,8 @@ use quorate_wire::etcd::{LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest
 use quorate_wire::protobuf::Message;
 
 use crate::error::CallError;
-use crate::shared::{Shared, ms};
+use crate::ms;
+use crate::shared::Shared;
 use crate::translate::{self, build_reply, put_u64s};
 
 /// The maximum time that a request waits while etcd is unreachable.

@@ -5,7 +5,8 @@ use quorate_realms::kv::move_state::Phase;
 use serde_json::{Value, json};
 
 use crate::mailbox::MoveCommand;
-use crate::shared::{LoadProgress, Shared, ms};
+use crate::ms;
+use crate::shared::{LoadProgress, Shared};
 use crate::source::{ClientCounts, SEAL_USER};
 use crate::verification::{self, AGE_MAX_MS};
 

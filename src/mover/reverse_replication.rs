@@ -10,9 +10,10 @@ use quorate_realms::kv::move_state::MoveOp;
 use quorate_wire::etcd::{CompactionRequest, rpc};
 
 use crate::error::{Error, Result};
+use crate::ms;
 use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
 use crate::send::{QueuedRequest, Sender};
-use crate::shared::{LeaseSync, Shared, ms};
+use crate::shared::{LeaseSync, Shared};
 use crate::{fence, follow, leases, verification};
 
 /// The limits on queued requests that etcd has not confirmed yet.

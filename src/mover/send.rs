@@ -13,8 +13,9 @@ use quorate_wire::protobuf::{bytes_field, number_in};
 
 use crate::error::{CallError, Error, Result};
 use crate::links::Call;
+use crate::ms;
 use crate::replay::ReplayRequest;
-use crate::shared::{Shared, ms};
+use crate::shared::Shared;
 use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of calls in flight.

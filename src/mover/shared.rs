@@ -20,14 +20,11 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::links::Links;
 use crate::mailbox::Mailbox;
+use crate::ms;
 use crate::relay::ReadBarrier;
 use crate::snapshot::Spool;
 use crate::source::SourceMember;
 use crate::verification::Connection;
-
-pub const fn ms(millis: u64) -> Nanos {
-    Nanos(millis * 1_000_000)
-}
 
 /// The services that the driver provides in addition to connections.
 pub struct Services {

@@ -12,7 +12,8 @@ use quorate_wire::response::{HEADERS_MAX, take_head};
 
 use crate::error::{CallError, Error, Result};
 use crate::links::{Call, CallSpec, Links};
-use crate::shared::{Shared, join_all, ms};
+use crate::ms;
+use crate::shared::{Shared, join_all};
 
 /// The time limit for an ordinary call.
 pub const CALL_TIMEOUT: Nanos = ms(2000);

@@ -6,7 +6,8 @@ use quorate_realms::kv::move_state::MoveOp;
 
 use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;
-use crate::shared::{Shared, ms};
+use crate::ms;
+use crate::shared::Shared;
 use crate::{fence, follow, leases, report, verification};
 
 /// The maximum time that a command waits for transient blockers to clear.

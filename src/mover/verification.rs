@@ -12,7 +12,8 @@ use quorate_wire::etcd::{HashKvRequest, rpc};
 
 use crate::error::{Error, Result};
 use crate::links::LinkId;
-use crate::shared::{Shared, join_all, ms};
+use crate::ms;
+use crate::shared::{Shared, join_all};
 use crate::source::probe_request;
 
 /// The interval between two verifications.

@@ -89,6 +89,6 @@ fn a_foreign_node_on_the_same_ports_is_detected() {
     let (first, second) = (tmp.path().join("first"), tmp.path().join("second"));
     let _dev = start(&first, &["--port-offset", &offset]);
     wait_for("a ready node", || read_nodes(&first));
-    assert_contains(&run_failing(&mut dev(&second, &["--port-offset", &offset])), &["is taken"]);
+    assert_contains(&run_failing(&mut dev(&second, &["--port-offset", &offset])), &["is in use"]);
     assert!(read_nodes(&second).is_none());
 }

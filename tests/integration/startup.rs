@@ -29,7 +29,7 @@ fn a_port_or_directory_in_use_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     let stderr = expect_exit(1, &mut Server::new(&data).listen_at("admin", addr).command(&["serve"]));
-    assert_contains(&stderr, &[&addr.to_string(), "admin door is taken", "ss -lntup", "--admin"]);
+    assert_contains(&stderr, &[&addr.to_string(), "the admin port", "is in use", "ss -lntup", "--admin"]);
 
     let mut server = Server::new(&data);
     run_ok(&mut server.command(&["format"]));

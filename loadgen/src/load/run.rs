@@ -243,6 +243,7 @@ fn total_usage(usages: &[Option<Usage>]) -> Usage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::observer::NoopObserver;
     use crate::results::output::find_problems;
 
     #[test]

@@ -236,6 +236,7 @@ pub mod tests {
     use quorate_base::Incarnation;
 
     use super::*;
+    use crate::admin::peer_client::PeerError;
 
     /// Returns the status of a healthy voter, after applying `modify` to its report.
     pub fn healthy_member(id: u8, modify: impl FnOnce(&mut Value)) -> MemberStatus {

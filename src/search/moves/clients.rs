@@ -243,7 +243,7 @@ impl Client {
                     PendingCall::Read(min_revision) if revision < min_revision => {
                         bail!("a read shows revision {revision}, but {min_revision} was acknowledged before it");
                     }
-                    PendingCall::Read(_) => oracle.count("reads answered"),
+                    PendingCall::Read(_) => oracle.count("reads served"),
                     PendingCall::Grant => self.lease = Some((number_in(&response, LeaseGrantResponse::ID), expires_at)),
                     PendingCall::Renew => {
                         oracle.count("renewals acknowledged");

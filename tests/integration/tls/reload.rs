@@ -48,7 +48,7 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
 
     // A truncated file only causes a log line.
     std::fs::write(&crl, "-----BEGIN X509 CRL-----\nMIIB").unwrap();
-    node.await_log("stay in force");
+    node.await_log("keeps using the previous files");
     assert!(node.log().lines().any(|line| line.contains("ERROR") && line.contains("crl.pem")), "{}", node.log());
     assert!(connect_as(&bob).is_err(), "the list that was read before is forgotten");
     connect_as(&ann).unwrap();
