@@ -89,7 +89,9 @@ impl Apply {
     ) {
         let mut senders = std::mem::take(&mut self.transfers.senders);
         senders.retain_mut(|sender| {
-            action(self, sender).inspect_err(|error| self.on_send_error(sender.root(), error)).is_ok()
+            action(self, sender)
+                .inspect_err(|error| sender.span.in_scope(|| self.on_send_error(sender.root(), error)))
+                .is_ok()
         });
         self.transfers.senders = senders;
     }
@@ -113,6 +115,7 @@ impl Apply {
     }
 
     fn on_receive_error(&mut self, error: &CorruptionError) {
+        let _span = self.transfers.receiver.as_ref().map(|receiver| receiver.span.clone().entered());
         tracing::error!("a peer's checkpoint cannot be received: {error}; requesting the whole state");
         self.checkpoint_config
             .volume
@@ -138,8 +141,9 @@ impl Apply {
             CheckpointIndex::new(self.checkpoint_config.extent_bytes),
         );
         let checkpoint_index = if parent.is_some() { &self.checkpointer.checkpoint_index } else { &empty_index };
-        self.transfers.receiver = Some(CheckpointReceiver::new(self.now, base, checkpoint_index, parent.clone()));
-        tracing::info!(index = %base.index, %since, "receiving the changes of the state from a peer");
+        let receiver = CheckpointReceiver::new(self.now, base, checkpoint_index, parent.clone());
+        tracing::info!(parent: &receiver.span, %since, "receiving the changes of the state from a peer");
+        self.transfers.receiver = Some(receiver);
         let index = base.index;
         self.report_receive_event(ReceiveEvent::Store(StoreIn::CheckpointBegin {
             index,
@@ -198,6 +202,7 @@ impl Apply {
         if self.now < deadline {
             return deadline;
         }
+        tracing::debug!(parent: &receiver.span, "the peer has stopped sending");
         self.transfers.receiver = None;
         self.report_receive_event(ReceiveEvent::Failed);
         self.now

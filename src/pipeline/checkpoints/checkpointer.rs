@@ -7,6 +7,7 @@ use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::{Extent, Root};
 use quorate_realms::machine::Machine;
 use quorate_state::checkpoint::{CheckpointIndex, CheckpointWriter, WriteStep};
+use tracing::Span;
 
 use super::{CheckpointConfig, CheckpointCounters, Pager};
 use crate::message::ApplyOut;
@@ -60,6 +61,7 @@ struct ActiveCheckpoint {
     awaits_leaves: bool,
     in_flight: usize,
     phase: Phase,
+    span: Span,
 }
 
 enum Phase {
@@ -228,6 +230,8 @@ impl Checkpointer {
         let writer = CheckpointWriter::begin(&mut self.checkpoint_index, machine, base.index.0, capacity);
         let is_frequent = std::mem::take(&mut self.is_frequent);
         let (phase, [is_planned, is_unthrottled, awaits_leaves]) = (Phase::Writing, [false; 3]);
+        let span = tracing::error_span!("checkpoint", index = %base.index);
+        tracing::debug!(parent: &span, log_bytes = self.log_bytes, "started");
         self.active = Some(ActiveCheckpoint {
             base,
             writer,
@@ -237,6 +241,7 @@ impl Checkpointer {
             awaits_leaves,
             in_flight: 0,
             phase,
+            span,
         });
         self.is_requested = false;
         self.newest_started_at = now;
@@ -337,10 +342,11 @@ impl Checkpointer {
     /// Completes the active checkpoint after the store stage has sealed its root. Returns the message for the order stage.
     pub fn commit(&mut self, now: Nanos, root: Arc<Root>, machine: &mut Machine) -> Option<ApplyOut> {
         let is_sealed = |active: &mut ActiveCheckpoint| matches!(active.phase, Phase::Sealing);
-        let Some(ActiveCheckpoint { base, writer, .. }) = self.active.take_if(is_sealed) else {
+        let Some(ActiveCheckpoint { base, writer, span, .. }) = self.active.take_if(is_sealed) else {
             return self.abandon(now);
         };
         writer.commit(&mut self.checkpoint_index);
+        tracing::debug!(parent: &span, elapsed_ms = now.since(self.newest_started_at).as_millis(), "completed");
         self.config.leaf_reader(&root).inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));
         self.root = Some(root.clone());
         self.log_bytes_at_merge = self.log_bytes;
@@ -358,8 +364,9 @@ impl Checkpointer {
 
     /// Abandons the active checkpoint, if any, and schedules a retry. Returns the message for the order stage.
     pub fn abandon(&mut self, now: Nanos) -> Option<ApplyOut> {
-        let ActiveCheckpoint { base, writer, .. } = self.active.take()?;
+        let ActiveCheckpoint { base, writer, span, .. } = self.active.take()?;
         writer.abandon(&mut self.checkpoint_index);
+        tracing::debug!(parent: &span, "abandoned");
         self.counters().abandoned.add(1);
         self.is_requested = true;
         self.not_before = self.retry_at(now);

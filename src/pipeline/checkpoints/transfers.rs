@@ -6,6 +6,7 @@ use quorate_base::{Index, Nanos, NodeId};
 use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
 use quorate_state::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, DeltaSender, ReceiveStep};
+use tracing::Span;
 
 use super::RequestIds;
 use super::reads::ReadScheduler;
@@ -24,12 +25,15 @@ pub struct CheckpointSender {
     reads: ReadScheduler,
     /// The time of the peer's last request.
     pub last_request_at: Nanos,
+    pub span: Span,
 }
 
 impl CheckpointSender {
     pub fn new(to: NodeId, root: Arc<Root>, since: Index) -> Result<CheckpointSender, CorruptionError> {
         let delta = DeltaSender::new(&root.manifest, root.extent_bytes, since.0)?;
-        Ok(CheckpointSender { to, since, delta, reads: ReadScheduler::new(root), last_request_at: Nanos(0) })
+        let span = tracing::error_span!("transfer", index = %root.index, %to);
+        tracing::debug!(parent: &span, %since, "sending the changes of the state to a peer");
+        Ok(CheckpointSender { to, since, delta, reads: ReadScheduler::new(root), last_request_at: Nanos(0), span })
     }
 
     pub fn root(&self) -> &Arc<Root> {
@@ -76,6 +80,7 @@ pub struct CheckpointReceiver {
     is_done: bool,
     /// When the last part arrived.
     pub last_part_at: Nanos,
+    pub span: Span,
 }
 
 impl CheckpointReceiver {
@@ -88,7 +93,17 @@ impl CheckpointReceiver {
         root: Option<Arc<Root>>,
     ) -> CheckpointReceiver {
         let (delta, reads) = (DeltaReceiver::new(checkpoint_index), root.map(ReadScheduler::new));
-        CheckpointReceiver { base, delta, reads, in_flight: 0, pending_root: None, is_done: false, last_part_at: now }
+        let span = tracing::error_span!("transfer", index = %base.index);
+        CheckpointReceiver {
+            base,
+            delta,
+            reads,
+            in_flight: 0,
+            pending_root: None,
+            is_done: false,
+            last_part_at: now,
+            span,
+        }
     }
 
     pub fn push(&mut self, now: Nanos, part: Vec<u8>) {
