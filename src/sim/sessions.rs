@@ -1,346 +1,165 @@
-//! Simulates ZooKeeper clients against real edges and state machines, over an ideal log.
+//! ZooKeeper clients that test sessions against a full cluster (`--sessions`). Each has its own machine on the virtual network.
+//! They switch servers, go silent and reconnect while faults hit the nodes.
 //!
-//! There is no consensus here: the log is one list, which each node applies at its own pace. The seed decides which node lags, is
-//! partitioned, leads or installs a snapshot, which connection breaks, and where its client reconnects. The module
-//! `cluster_clients` runs the same clients against a full cluster. These invariants are checked (the numbers refer to
-//! `README.md`):
-//!
-//! - Every ephemeral znode has a live session, and a live session is never reported as expired (22, 23).
-//! - A session expires no earlier than one timeout after its last contact with a server, and not much later (24).
-//! - A partitioned node sends no responses (25).
-//! - Each watch event arrives once, before any response that shows the change, even across reconnects (26).
-//! - A client never sees an older state than before, on any server (13).
+//! After the fault phase, the clients follow a script that random faults would rarely produce. Writes stop for a while. Then
+//! leadership moves, possibly with a write in flight, and moves back. Finally some clients go silent.
 
 mod client;
-pub(super) mod cluster_clients;
-mod driver;
-mod node;
 mod oracle;
 
-use std::collections::BTreeMap;
+use client::{Client, Cutoff};
+use oracle::SessionOracle;
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Nanos, NodeId, Rng};
+use quorate_pipeline::message::AdminRequest;
 
-use driver::ClientDriver;
-use node::Node;
-use quorate_base::{Nanos, Origin, Rng};
-use quorate_realms::machine::{ApplyResult, Machine};
-use quorate_realms::tree::ops::kind;
-use quorate_realms::{ApplyContext, Effects};
-use quorate_state::{Command, Envelope, RealmId};
+use crate::faults::{Fault, SwarmConfig};
+use crate::machine::Machine;
+use crate::net::{OwnedNetEvent, address, session_client_id as machine};
+use crate::phases::Phase;
+use crate::world::{Event, World};
 
-const NODES: usize = 3;
-const CLIENTS: usize = 8;
-const TIMEOUT_MS: i32 = 1_000;
-const STEP: Nanos = Nanos(1_000_000);
-/// The number of steps with faults. The same number of steps without faults follows.
-const FAULT_STEPS: u64 = 12_000;
-/// The tolerated delay of an expiry, which covers proposing and committing it.
-const EXPIRY_TOLERANCE: Nanos = Nanos(100_000_000);
+/// The timeout for connecting, longer than the network's own. It is needed because a server that dies while accepting never
+/// responds.
+const CONNECT_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
-/// A deliberate bug that an oracle must detect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PlantedBug {
-    None,
-    /// Outcomes reach the edge before the changes that they caused.
-    RepliesFirst,
-    /// Some changes never reach the edge.
-    ChangeLost,
-    /// A write is applied before reads that were sent earlier.
-    ReadsLate,
-    /// The edge is not notified when a snapshot replaces the state.
-    SnapshotNotSignaled,
-    /// A partitioned node keeps serving clients.
-    PartitionIgnored,
-    /// The leader's session clock runs ahead.
-    EarlyExpiry,
-    /// Session heartbeats from followers do not reach the leader.
-    TouchesLost,
-}
-
-/// Commands of one origin that are committed together.
-pub struct Entry {
-    ctx: ApplyContext,
-    commands: Vec<u8>,
-    first_sequence: u64,
-    origin: Origin,
-}
-
-/// Session heartbeats in flight to the leader: the arrival time, the sending node, and the sessions.
-type Touch = (Nanos, usize, Vec<(u8, u64)>);
-
-pub struct World {
-    rng: Rng,
-    bug: PlantedBug,
-    now: Nanos,
-    log: Vec<Entry>,
-    nodes: Vec<Node>,
-    clients: Vec<ClientDriver>,
-    /// The reference state machine, which has applied the whole log.
-    reference: Machine,
-    leader: usize,
-    leader_since: Nanos,
-    /// When a serving node last received bytes from each session.
-    last_contact: BTreeMap<u64, Nanos>,
-    touches: Vec<Touch>,
-    pub stats: SessionStats,
-}
-
-/// Counts events, so that tests can check that a run has covered them.
+/// Counts what the clients have seen, to show that a sweep has covered it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SessionStats {
-    pub replies: u64,
-    pub events: u64,
-    pub missed_events: u64,
-    pub reconnects: u64,
-    pub expired: u64,
-    pub snapshot_installs: u64,
-    pub partitions: u64,
-    pub leaders: u64,
+struct SessionStats {
+    replies: u64,
+    events: u64,
+    missed_events: u64,
+    reconnects: u64,
 }
 
-pub type Verdict = Result<(), String>;
-
-/// Runs one seed. An error describes the violated invariant and gives the time.
-pub fn run(seed: u64, bug: PlantedBug) -> Result<SessionStats, String> {
-    let mut world = World::new(seed, bug);
-    let with_context = |world: &World, error: String| format!("seed {seed} at {} ms: {error}", world.now.as_millis());
-    for _ in 0..FAULT_STEPS {
-        world.inject();
-        world.step().map_err(|error| with_context(&world, error))?;
-    }
-    world.heal();
-    for _ in 0..FAULT_STEPS {
-        world.step().map_err(|error| with_context(&world, error))?;
-    }
-    world.check_final_state().map_err(|error| with_context(&world, error))?;
-    Ok(world.stats)
+/// The state of a client's connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DialState {
+    Disconnected,
+    Dialling(u64),
+    Connected(ConnId),
 }
 
-impl World {
-    fn new(seed: u64, bug: PlantedBug) -> World {
-        let mut rng = Rng::new(seed);
-        let mut world = World {
-            bug,
-            now: Nanos(STEP.0),
-            log: Vec::new(),
-            nodes: (0..NODES).map(|index| Node::new(index, 1)).collect(),
-            clients: (0..CLIENTS).map(|index| ClientDriver::new(index, rng.fork())).collect(),
-            reference: Machine::new(),
-            leader: 0,
-            leader_since: Nanos(0),
-            last_contact: BTreeMap::new(),
-            touches: Vec::new(),
+struct SessionClient {
+    client: Client,
+    state: DialState,
+    /// When the client sent its handshake.
+    handshake_at: Nanos,
+    outbox: Vec<u8>,
+    sending: bool,
+    dials: u64,
+    dialled_at: Nanos,
+    silent_until: Nanos,
+}
+
+/// The steps of the script that runs after the fault phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ScriptStep {
+    NotStarted,
+    /// No client writes.
+    WritesPaused,
+    /// Writes have resumed. The given leader will crash at the given time.
+    CrashLeader(NodeId, Nanos),
+    /// Leadership is moving from this node to another.
+    Transferring(NodeId),
+    /// Leadership returns to the first leader, and some clients go silent permanently.
+    TransferringBack,
+    Finished,
+}
+
+pub struct SessionClients {
+    clients: Vec<SessionClient>,
+    pub oracle: SessionOracle,
+    timeout: Nanos,
+    script_step: ScriptStep,
+    step_started_at: Nanos,
+    stats: SessionStats,
+}
+
+impl SessionClients {
+    /// Generates a configuration with several voters, so that a node can be partitioned from a majority. It disables
+    /// `Fault::Members` and the epilogue.
+    pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
+        loop {
+            let mut swarm = SwarmConfig::random(rng);
+            if swarm.voters > 1 {
+                swarm.enabled_faults.retain(|kind| *kind != Fault::Members);
+                (swarm.loses_all_copies, swarm.restores_old_disk) = (false, false);
+                return swarm;
+            }
+        }
+    }
+
+    pub fn new(rng: &mut Rng, swarm: &SwarmConfig) -> SessionClients {
+        let timeout_ms = rng.between(1_500, 3_000);
+        let timeout = Nanos::from_millis(timeout_ms);
+        let new_client = |index| SessionClient {
+            client: Client::new(index, timeout_ms as i32, rng.fork()),
+            state: DialState::Disconnected,
+            handshake_at: Nanos(0),
+            outbox: Vec::new(),
+            sending: false,
+            dials: 0,
+            dialled_at: Nanos(0),
+            silent_until: Nanos(0),
+        };
+        let clients = (0..6).map(new_client).collect();
+        let oracle = SessionOracle::new(timeout, swarm);
+        SessionClients {
+            clients,
+            oracle,
+            timeout,
+            script_step: ScriptStep::NotStarted,
+            step_started_at: Nanos(0),
             stats: SessionStats::default(),
-            rng,
-        };
-        world.make_leader(0);
-        world
-    }
-
-    fn make_leader(&mut self, index: usize) {
-        while self.nodes[index].applied < self.log.len() {
-            self.nodes[index].turn(self.now);
-            self.nodes[index].apply_next(&self.log, self.bug, &mut self.rng);
-        }
-        self.leader = index;
-        self.leader_since = self.now;
-        self.touches.clear();
-        self.nodes[index].machine.on_become_leader(self.now);
-        self.stats.leaders += 1;
-    }
-
-    fn inject(&mut self) {
-        let index = self.rng.below(NODES as u64) as usize;
-        if self.rng.chance(0.002) {
-            let partitioned = !self.nodes[index].partitioned;
-            if !partitioned || self.nodes.iter().filter(|node| node.partitioned).count() == 0 {
-                self.set_partitioned(index, partitioned);
-            }
-        }
-        if self.rng.chance(0.0008) && !self.nodes[index].partitioned {
-            self.make_leader(index);
-        }
-        if self.rng.chance(0.006) && self.nodes[index].applied < self.log.len() && index != self.leader {
-            self.nodes[index].install_snapshot(&mut self.reference, self.log.len(), self.bug);
-            self.stats.snapshot_installs += 1;
-        }
-        let paused_until = self.nodes[index].paused_until;
-        if self.rng.chance(0.003) && self.now.since(paused_until) > Nanos::from_millis(300) {
-            let lag = self.rng.below(300);
-            self.nodes[index].paused_until = self.now.plus(Nanos::from_millis(lag));
         }
     }
 
-    fn set_partitioned(&mut self, index: usize, partitioned: bool) {
-        self.nodes[index].set_partitioned(partitioned, self.now, self.bug);
-        self.stats.partitions += u64::from(partitioned);
-        if partitioned && index == self.leader {
-            let other = (index + 1 + self.rng.below(NODES as u64 - 1) as usize) % NODES;
-            self.make_leader(other);
-        }
+    pub fn len(&self) -> usize {
+        self.clients.len()
     }
 
-    /// Ends all faults. From now on, clients only keep their sessions alive.
-    fn heal(&mut self) {
-        for index in 0..NODES {
-            self.nodes[index].paused_until = Nanos(0);
-            if self.nodes[index].partitioned {
-                self.set_partitioned(index, false);
-            }
-        }
-        self.clients.iter_mut().for_each(ClientDriver::stop_requests);
+    /// Whether the script currently forbids writes.
+    fn are_writes_paused(&self) -> bool {
+        matches!(self.script_step, ScriptStep::WritesPaused | ScriptStep::TransferringBack | ScriptStep::Finished)
     }
 
-    fn step(&mut self) -> Verdict {
-        self.now = self.now.plus(STEP);
-        for index in 0..CLIENTS {
-            let endpoints: Vec<usize> = (0..NODES).filter(|&node| self.rng.chance(0.9) || node == 0).collect();
-            let client = &mut self.clients[index];
-            client.step(self.now, &mut self.nodes, &endpoints, &mut self.last_contact, &mut self.stats);
-        }
-        for index in 0..NODES {
-            self.turn(index)?;
-        }
-        self.deliver_touches();
-        self.expire()?;
-        for index in 0..CLIENTS {
-            let Some((node, slot)) = self.clients[index].connection else { continue };
-            let (bytes, closed) = self.nodes[node].take_output(slot);
-            if self.nodes[node].should_know_of_partition(self.now) && !bytes.is_empty() {
-                return Err(format!("node {node} is cut off and speaks to client {index}"));
-            }
-            let reference = &self.reference;
-            let is_alive = |session: u64| reference.tree().has_session(session);
-            self.clients[index].receive(&bytes, closed, self.now, is_alive, &mut self.stats)?;
-        }
-        Ok(())
+    /// Describes why the run cannot end yet.
+    fn busy_reason(&self) -> Option<String> {
+        let busy = self.clients.iter().find(|actor| actor.client.session.is_open && actor.client.has_pending());
+        busy.map(|actor| format!("guest {} waits for an answer", actor.client.index))
     }
 
-    fn turn(&mut self, index: usize) -> Verdict {
-        let node = &mut self.nodes[index];
-        if node.paused_until > self.now {
-            return Ok(());
-        }
-        node.turn(self.now);
-        let is_connected = !node.partitioned;
-        if is_connected {
-            for proposals in std::mem::take(&mut node.pending_proposals) {
-                // A leader change can append commands twice. The state machines drop the duplicates.
-                let is_duplicated = self.rng.chance(0.02);
-                for _ in 0..=usize::from(is_duplicated) {
-                    self.commit(proposals.origin, proposals.first_sequence, proposals.commands.clone());
-                }
-            }
-        }
-        let node = &mut self.nodes[index];
-        let delay = Nanos::from_millis(self.rng.below(20));
-        for ids in std::mem::take(&mut node.pending_touches) {
-            if is_connected && !(self.bug == PlantedBug::TouchesLost && index != self.leader) {
-                self.touches.push((self.now.plus(delay), index, ids));
-            }
-        }
-        let apply_count = match self.rng.chance(0.8) {
-            true => self.rng.below(4) as usize,
-            false => 0,
-        };
-        if is_connected {
-            for _ in 0..apply_count {
-                self.nodes[index].apply_next(&self.log, self.bug, &mut self.rng);
-            }
-        }
-        let log_len = self.log.len();
-        self.nodes[index].serve_reads(is_connected, log_len);
-        Ok(())
-    }
-
-    /// Appends commands to the log and applies them to the reference state.
-    fn commit(&mut self, origin: Origin, first_sequence: u64, commands: Vec<u8>) {
-        let ctx = ApplyContext {
-            index: quorate_base::Index(self.log.len() as u64 + 1),
-            wall_ms: 1_700_000_000_000 + self.now.as_millis(),
-            ticks: self.now,
-            ..ApplyContext::default()
-        };
-        for command in Command::decode_all(&commands) {
-            let mut effects = Effects::new(true);
-            let mut result = self.reference.apply(&ctx, &command, true, &mut effects);
-            while result == Ok(ApplyResult::Pending) {
-                result = self.reference.apply(&ctx, &command, true, &mut effects);
-            }
-            assert!(matches!(result, Ok(ApplyResult::Done | ApplyResult::Dropped(_))), "{result:?}");
-            // A handshake in the log counts as a heartbeat.
-            let id = match command.envelope.kind {
-                kind::OPEN_SESSION => effects.reply.get(12..20),
-                kind::ATTACH_SESSION => command.payload.get(..8),
-                _ => None,
-            };
-            if let Some(id) = id.and_then(|id| id.try_into().ok()) {
-                self.last_contact.insert(u64::from_be_bytes(id), self.now);
-            }
-        }
-        self.log.push(Entry { ctx, commands, first_sequence, origin });
-    }
-
-    fn deliver_touches(&mut self) {
-        let (now, leader) = (self.now, self.leader);
-        let (arrived, pending): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.touches).into_iter().partition(|touch| touch.0 <= now);
-        self.touches = pending;
-        for (_, from, mut ids) in arrived {
-            ids.retain(|&(realm, id)| !self.nodes[leader].machine.keep_alive(realm, id, now));
-            if ids.is_empty() || self.nodes[from].partitioned {
-                continue;
-            }
-            // A lagging leader may not know these sessions yet, so it retries later.
-            match self.nodes[leader].applied == self.log.len() {
-                true => self.nodes[from].notify_expired(ids),
-                false => self.touches.push((now, from, ids)),
-            }
-        }
-    }
-
-    /// Runs the leader's session timers and checks each expiry against the session's last contact with a server.
-    fn expire(&mut self) -> Verdict {
-        let leader = &mut self.nodes[self.leader];
-        if leader.paused_until > self.now || leader.applied < self.log.len() {
-            return Ok(());
-        }
-        let clock_skew = if self.bug == PlantedBug::EarlyExpiry { Nanos::from_millis(500) } else { Nanos(0) };
-        let mut commands = Vec::new();
-        leader.machine.poll_due_commands(self.now.plus(clock_skew), 16, &mut commands);
-        if commands.is_empty() {
-            return Ok(());
-        }
-        let timeout = Nanos::from_millis(TIMEOUT_MS as u64);
-        for command in Command::decode_all(&commands) {
-            let Envelope { realm, .. } = command.envelope;
-            let (true, Ok(id)) = (realm == RealmId::Tree as u8, command.payload.try_into()) else { continue };
-            let id = u64::from_be_bytes(id);
-            let last_contact = self.last_contact.get(&id).copied().unwrap_or(Nanos(0));
-            if self.now.since(last_contact) < timeout {
-                let elapsed_ms = self.now.since(last_contact).as_millis();
-                return Err(format!("session {id:x} expires {elapsed_ms} ms after its last contact"));
-            }
-            let deadline = last_contact.max(self.leader_since).plus(timeout);
-            // Allow for a leader that was paused.
-            if self.now.since(deadline) > EXPIRY_TOLERANCE.plus(Nanos::from_millis(320)) {
-                return Err(format!("session {id:x} expires {} ms late", self.now.since(deadline).as_millis()));
-            }
-            self.stats.expired += 1;
-        }
-        self.commit(Origin::default(), 0, commands);
-        self.reference.tree().check_invariants()
-    }
-
-    /// Checks at the end of the run that no znode has changed without firing its watches.
-    fn check_final_state(&self) -> Verdict {
-        self.reference.tree().check_invariants()?;
-        for ClientDriver { client, .. } in &self.clients {
+    /// Checks the clients' watches, ephemeral znodes and unacknowledged creates against a node's final state.
+    fn check_final_state(&self, machine: &Machine) -> Result<(), String> {
+        let Some(process) = &machine.process else { return Ok(()) };
+        let tree = process.core.apply.machine().tree();
+        for SessionClient { client, .. } in &self.clients {
+            let index = client.index;
             for (path, watch_zxid) in client.pending_watches() {
-                let current_zxid = self.reference.tree().mzxid(path.as_bytes());
+                let current_zxid = tree.mzxid(path.as_bytes());
                 if current_zxid != Some(watch_zxid) {
                     return Err(format!(
-                        "client {}'s watch of {path} was set at zxid {watch_zxid}, the node is at {current_zxid:?}, and no event came",
-                        client.index
+                        "26: client {index}'s watch of {path} was set at zxid {watch_zxid}, it is at {current_zxid:?}, and no event came"
+                    ));
+                }
+            }
+            if let Some(path) = client.expected_ephemerals().find(|path| tree.mzxid(path.as_bytes()).is_none()) {
+                return Err(format!("23: client {index}'s session lives, and its {path} is gone"));
+            }
+            for create in &client.unknown_creates {
+                let cutoff = match create.cutoff {
+                    Cutoff::NextResponse => continue,
+                    Cutoff::Zxid(zxid) => zxid,
+                    Cutoff::SessionEnd(session) => match self.oracle.end_zxids.get(&session) {
+                        Some(&zxid) => zxid,
+                        None => continue,
+                    },
+                };
+                if let Some(zxid) = tree.mzxid(create.path.as_bytes()).filter(|&zxid| zxid > cutoff) {
+                    return Err(format!(
+                        "22: client {index}'s {} was made at {zxid}; its session had left that server, or ended, by {cutoff}",
+                        create.path
                     ));
                 }
             }
@@ -349,45 +168,239 @@ impl World {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn session_invariants_hold() {
-        let mut total = SessionStats::default();
-        for seed in 1..=12 {
-            let stats = run(seed, PlantedBug::None).unwrap();
-            total.replies += stats.replies;
-            total.events += stats.events;
-            total.missed_events += stats.missed_events;
-            total.reconnects += stats.reconnects;
-            total.expired += stats.expired;
-            total.snapshot_installs += stats.snapshot_installs;
-            total.partitions += stats.partitions;
-        }
-        assert!(total.replies > 20_000 && total.events > 1_000 && total.reconnects > 200, "{total:?}");
-        assert!(
-            total.missed_events > 20 && total.expired > 20 && total.snapshot_installs > 20 && total.partitions > 50,
-            "{total:?}"
-        );
+impl World {
+    pub(crate) fn are_writes_paused(&self) -> bool {
+        self.session_clients.as_ref().is_some_and(|pool| pool.are_writes_paused())
     }
 
-    #[test]
-    fn every_planted_bug_is_detected() {
-        let bugs = [
-            (PlantedBug::RepliesFirst, "before its event"),
-            (PlantedBug::ChangeLost, ""),
-            (PlantedBug::ReadsLate, ""),
-            (PlantedBug::SnapshotNotSignaled, ""),
-            (PlantedBug::PartitionIgnored, "is cut off and speaks"),
-            (PlantedBug::EarlyExpiry, "after its last contact"),
-            (PlantedBug::TouchesLost, "after its last contact"),
-        ];
-        for (bug, expected) in bugs {
-            let failure = (1..=12).find_map(|seed| run(seed, bug).err());
-            let error = failure.unwrap_or_else(|| panic!("{bug:?} is not found"));
-            assert!(error.contains(expected), "{bug:?}: {error}");
+    pub(crate) fn sessions_busy_reason(&self) -> Option<String> {
+        self.session_clients.as_ref()?.busy_reason()
+    }
+
+    /// Runs one step of a client.
+    pub(crate) fn step_session_client(&mut self, index: usize) {
+        let Some(mut pool) = self.session_clients.take() else { return };
+        let endpoints = self.endpoints();
+        let is_quiet = self.phase != Phase::Faults && pool.script_step != ScriptStep::NotStarted;
+        let now = self.now;
+        self.net.now = now;
+        let timeout = pool.timeout;
+        let acked_zxid = pool.clients.iter().map(|actor| actor.client.last_write_zxid).max().unwrap_or(0);
+        let actor = &mut pool.clients[index];
+        // Every third client only pings. A pending write would block all responses, and so hide a partitioned server that
+        // responds to pings.
+        let request_rate = if is_quiet || index.is_multiple_of(3) { 0.0 } else { 0.4 };
+        let idle = is_quiet && actor.client.session.is_open && !actor.client.has_pending();
+        let rng = &mut actor.client.rng;
+        let pause = Nanos(rng.between(1_000_000, 20_000_000));
+        match actor.state {
+            _ if actor.silent_until > now => {}
+            DialState::Disconnected if rng.chance(0.3) => {
+                let to = *rng.pick(&endpoints);
+                actor.dials += 1;
+                actor.dialled_at = now;
+                actor.state = DialState::Dialling(actor.dials);
+                self.log(|| format!("  guest {index} turns to node {to}"));
+                self.net.for_node(machine(index)).dial(actor.dials, address(to));
+                pool.stats.reconnects += u64::from(actor.client.session.id != 0);
+            }
+            DialState::Dialling(_) if now.since(actor.dialled_at) > CONNECT_TIMEOUT => {
+                actor.state = DialState::Disconnected
+            }
+            DialState::Connected(_) if now.since(actor.client.received_at) > Nanos(timeout.0 / 3 * 2) && !idle => {
+                self.disconnect_session_client(actor);
+            }
+            DialState::Connected(_)
+                if actor.client.session.is_open && self.phase == Phase::Faults && rng.chance(0.004) =>
+            {
+                // The client reconnects at once, reconnects late, or keeps its connection and goes silent.
+                let silence_ms = rng.below(timeout.as_millis() * 2);
+                actor.silent_until = if rng.chance(0.3) { now.plus(Nanos::from_millis(silence_ms)) } else { now };
+                if rng.chance(0.8) {
+                    self.disconnect_session_client(actor);
+                }
+            }
+            DialState::Connected(_) if actor.client.session.is_open => {
+                let was_closing = actor.client.is_closing();
+                let out =
+                    if was_closing { Vec::new() } else { actor.client.next_requests(now, request_rate, acked_zxid) };
+                if actor.client.is_closing() && !was_closing {
+                    self.log(|| format!("  guest {index} closes its session"));
+                    pool.oracle.on_close_request(actor.client.session.id);
+                }
+                if !out.is_empty() {
+                    self.log(|| format!("  guest {index} waits for {:?}", actor.client.session.pending));
+                    actor.outbox.extend_from_slice(&out);
+                    self.flush_session_client(actor);
+                }
+            }
+            _ => {}
         }
+        self.session_clients = Some(pool);
+        self.schedule(pause, Event::SessionClient(index));
+    }
+
+    fn flush_session_client(&mut self, actor: &mut SessionClient) {
+        if let DialState::Connected(conn) = actor.state
+            && !actor.sending
+            && !actor.outbox.is_empty()
+        {
+            actor.sending = true;
+            self.net.for_node(machine(actor.client.index)).send(conn, std::mem::take(&mut actor.outbox));
+        }
+    }
+
+    fn disconnect_session_client(&mut self, actor: &mut SessionClient) {
+        if let DialState::Connected(conn) = actor.state {
+            self.net.for_node(machine(actor.client.index)).close(conn);
+        }
+        actor.state = DialState::Disconnected;
+        (actor.sending, actor.outbox) = (false, Vec::new());
+        actor.client.on_disconnect();
+    }
+
+    /// Delivers a network event to a client.
+    pub(crate) fn on_session_client_event(&mut self, index: usize, event: OwnedNetEvent) {
+        let Some(mut pool) = self.session_clients.take() else { return };
+        let now = self.now;
+        self.net.now = now;
+        let actor = &mut pool.clients[index];
+        match event {
+            OwnedNetEvent::Dialled { token, conn } if actor.state == DialState::Dialling(token) => {
+                actor.state = DialState::Connected(conn);
+                actor.handshake_at = now;
+                actor.outbox = actor.client.connect(now);
+                self.flush_session_client(actor);
+            }
+            OwnedNetEvent::Dialled { conn, .. } => self.net.for_node(machine(index)).close(conn),
+            OwnedNetEvent::DialFailed { token, .. } if actor.state == DialState::Dialling(token) => {
+                actor.state = DialState::Disconnected
+            }
+            OwnedNetEvent::Sent { conn, .. } if actor.state == DialState::Connected(conn) => {
+                actor.sending = false;
+                self.flush_session_client(actor);
+            }
+            OwnedNetEvent::Bytes { conn, bytes } if actor.state == DialState::Connected(conn) => {
+                let was_open = actor.client.session.is_open;
+                let id = actor.client.session.id;
+                let (oracle, machines) = (&pool.oracle, &self.machines);
+                let is_alive = |session| oracle.is_alive(session, machines);
+                let result = actor.client.receive(&bytes, false, now, is_alive, &mut pool.stats);
+                if actor.client.session.is_open && !was_open {
+                    pool.oracle.on_open(actor.client.session.id, actor.handshake_at);
+                }
+                if actor.client.session.id != id || actor.client.session.is_open != was_open {
+                    let (open, now) = (actor.client.session.is_open, actor.client.session.id);
+                    self.log(|| format!("  guest {index}: session {id:x}, now {now:x}, open {open}"));
+                }
+                if actor.client.is_disconnected() {
+                    self.disconnect_session_client(actor);
+                }
+                if let Err(error) = result {
+                    self.fail(error);
+                }
+            }
+            OwnedNetEvent::Closed { conn, .. } if actor.state == DialState::Connected(conn) => {
+                self.log(|| format!("  guest {index} is cut off"));
+                actor.state = DialState::Disconnected;
+                (actor.sending, actor.outbox) = (false, Vec::new());
+                actor.client.on_disconnect();
+            }
+            _ => {}
+        }
+        self.session_clients = Some(pool);
+    }
+
+    /// Records that a node has received bytes from a client. `is_current_conn` is false if the client has already closed that connection.
+    pub(crate) fn record_session_contact(&mut self, node: NodeId, from: usize, is_current_conn: bool) {
+        let Some(pool) = &mut self.session_clients else { return };
+        let client = &pool.clients[from].client;
+        let open = is_current_conn && client.session.is_open && !client.is_closing();
+        pool.oracle.on_contact(client.session.id, open, node, self.now, &self.machines, &self.net);
+    }
+
+    /// Checks the session invariants after a node's turn. `sent_bytes` means that its edge sent bytes in that turn.
+    pub(crate) fn check_sessions(&mut self, node: NodeId, sent_bytes: bool) {
+        let Some(pool) = &mut self.session_clients else { return };
+        let machine = &self.machines[usize::from(node.0) - 1];
+        let stable_since = (self.phase != Phase::Faults).then(|| self.faults_ended_at.max(self.net.disturbed_at));
+        let mut result = pool.oracle.check_node(machine, self.now, stable_since, &self.oracles, &self.net);
+        if sent_bytes && result.is_ok() {
+            result = pool.oracle.check_silent_if_isolated(machine, self.now);
+        }
+        if let Err(error) = result {
+            self.fail(error);
+        }
+    }
+
+    pub(crate) fn track_partitions(&mut self) {
+        if let Some(pool) = &mut self.session_clients {
+            pool.oracle.track_partitions(&self.net, self.swarm.voters, self.now);
+        }
+    }
+
+    pub(crate) fn check_session_clients(&self) -> Result<(), String> {
+        let Some(pool) = &self.session_clients else { return Ok(()) };
+        let members = self.machines.iter().filter(|machine| machine.should_run);
+        members.map(|machine| pool.check_final_state(machine)).find(Result::is_err).unwrap_or(Ok(()))
+    }
+
+    pub(crate) fn collect_session_stats(&mut self) {
+        let Some(pool) = &self.session_clients else { return };
+        let SessionStats { replies, events, missed_events, reconnects } = pool.stats;
+        self.stats.session_replies = replies;
+        self.stats.session_events = events;
+        self.stats.session_missed = missed_events;
+        self.stats.session_reconnects = reconnects;
+        self.stats.sessions_expired = pool.oracle.expired;
+    }
+
+    /// Advances the script and returns true when it has finished. The script starts once the cluster `has_recovered` from the
+    /// faults.
+    pub(crate) fn advance_script(&mut self, has_recovered: bool) -> bool {
+        let Some(pool) = &self.session_clients else { return has_recovered };
+        let (now, timeout, script_step) = (self.now, pool.timeout, pool.script_step);
+        let elapsed = now.since(pool.step_started_at);
+        let next = match (script_step, self.leader()) {
+            (ScriptStep::NotStarted, Some(_)) if has_recovered => ScriptStep::WritesPaused,
+            // Wait long enough that a new leader would expire the sessions if it counted from the last write.
+            (ScriptStep::WritesPaused, Some(leader)) if elapsed > Nanos(timeout.0 * 2) => {
+                if self.fault_rng.chance(0.5) {
+                    ScriptStep::CrashLeader(leader, now.plus(Nanos(1_000 * self.fault_rng.between(500, 60_000))))
+                } else {
+                    self.send_admin_request(leader, AdminRequest::TransferLeadership(None));
+                    ScriptStep::Transferring(leader)
+                }
+            }
+            (ScriptStep::CrashLeader(leader, crash_at), _) if now >= crash_at => {
+                self.crash(leader, false, false);
+                ScriptStep::Transferring(leader)
+            }
+            (ScriptStep::Transferring(first_leader), Some(leader))
+                if leader != first_leader && elapsed > Nanos(timeout.0 / 2) =>
+            {
+                self.send_admin_request(leader, AdminRequest::TransferLeadership(Some(first_leader)));
+                ScriptStep::TransferringBack
+            }
+            // The first leader may have kept or regained the leadership.
+            (ScriptStep::Transferring(_), Some(_)) if elapsed > timeout => ScriptStep::TransferringBack,
+            (ScriptStep::TransferringBack, Some(_))
+                if elapsed > Nanos(timeout.0 * 2).plus(Nanos::from_millis(1_500)) =>
+            {
+                ScriptStep::Finished
+            }
+            (script_step, _) => script_step,
+        };
+        if next == script_step {
+            return next == ScriptStep::Finished;
+        }
+        self.log(|| format!("guests: {next:?}"));
+        let pool = self.session_clients.as_mut().expect("seen above");
+        (pool.script_step, pool.step_started_at) = (next, now);
+        if next == ScriptStep::TransferringBack {
+            // Two clients keep their connections open but stop sending.
+            pool.clients.iter_mut().take(2).for_each(|actor| actor.silent_until = Nanos::MAX);
+        }
+        false
     }
 }

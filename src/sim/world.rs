@@ -28,7 +28,7 @@ use crate::outsiders::{FORGED_EPOCH_MIN, Outsiders};
 use crate::phases::Phase;
 use crate::probes::PendingProbe;
 use crate::run::Scenario;
-use crate::sessions::cluster_clients::SessionClients;
+use crate::sessions::SessionClients;
 use crate::stats::Stats;
 use crate::targeted_faults::{FaultAction, Trap};
 use crate::verdict::describe;

@@ -192,20 +192,6 @@ impl EdgeHarness {
     pub fn serve_reads(&mut self, machine: &Machine, reads: &Reads) {
         self.from_apply.send(EdgeOut::ReadResponses(execute_reads(machine, reads)));
     }
-
-    /// Simulates restoring a snapshot that covers this edge's commands through sequence `up_to`. Their outcomes become unknown.
-    pub fn restore_snapshot(&mut self, machine: &Machine, up_to: u64) {
-        self.from_apply.send(EdgeOut::OutcomesUnknown { below_sequence: up_to + 1 });
-        self.catch_up(machine, up_to);
-    }
-
-    /// Serves the reads that waited for writes through sequence `up_to`.
-    pub fn catch_up(&mut self, machine: &Machine, up_to: u64) {
-        self.deferred_reads.advance_to(up_to);
-        while let Some(reads) = self.deferred_reads.take_ready() {
-            self.serve_reads(machine, &reads);
-        }
-    }
 }
 
 /// Executes reads as the apply stage does.

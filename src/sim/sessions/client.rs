@@ -8,7 +8,7 @@ use quorate_realms::tree::acl;
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::{SessionStats, Verdict};
+use super::SessionStats;
 use crate::zk_session::{Frame, Session, malformed};
 
 const PATHS: u64 = 4;
@@ -153,7 +153,7 @@ impl Client {
     }
 
     /// Checks that a path's mzxid never decreases from one response to the next, and that a write increases it.
-    fn check_mzxid(&mut self, path: &str, mzxid: i64, is_write: bool) -> Verdict {
+    fn check_mzxid(&mut self, path: &str, mzxid: i64, is_write: bool) -> Result<(), String> {
         match self.last_mzxids.insert(path.to_owned(), mzxid) {
             Some(previous) if mzxid < previous + i64::from(is_write) => {
                 let action = if is_write { "written at" } else { "read at" };
@@ -239,14 +239,14 @@ impl Client {
 
     /// Handles received bytes. `closed` means that the server has closed the connection. `is_alive` returns whether a session is
     /// alive at the end of the log.
-    pub fn receive(
+    pub(super) fn receive(
         &mut self,
         bytes: &[u8],
         closed: bool,
         now: Nanos,
         is_alive: impl Fn(u64) -> bool,
         stats: &mut SessionStats,
-    ) -> Verdict {
+    ) -> Result<(), String> {
         if !bytes.is_empty() {
             self.received_at = now;
         }
@@ -285,7 +285,7 @@ impl Client {
         self.ephemerals.clear();
     }
 
-    fn on_event(&mut self, zxid: i64, path: String, stats: &mut SessionStats) -> Verdict {
+    fn on_event(&mut self, zxid: i64, path: String, stats: &mut SessionStats) -> Result<(), String> {
         stats.events += 1;
         stats.missed_events += u64::from(zxid == -1);
         let index = self.index;
@@ -308,7 +308,7 @@ impl Client {
         }
     }
 
-    fn on_response(&mut self, request: Request, zxid: i64, err: i32, mut reader: Reader<'_>) -> Verdict {
+    fn on_response(&mut self, request: Request, zxid: i64, err: i32, mut reader: Reader<'_>) -> Result<(), String> {
         if zxid > 0 {
             self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(|create| {
                 create.cutoff = Cutoff::Zxid(zxid);
@@ -351,7 +351,7 @@ impl Client {
     }
 
     /// Checks that the watches on this path have reported all changes that the response shows.
-    fn on_data(&mut self, path: String, watch: bool, stat: &Stat) -> Verdict {
+    fn on_data(&mut self, path: String, watch: bool, stat: &Stat) -> Result<(), String> {
         let (index, mzxid) = (self.index, stat.mzxid);
         self.check_mzxid(&path, mzxid, false)?;
         if let Some(&watch_zxid) = self.watches.get(&path)
