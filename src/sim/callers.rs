@@ -229,7 +229,7 @@ impl Callers {
                 let expected = [&tree.zxid.to_be_bytes()[..], &tree.read(&query, tree.zxid)].concat();
                 if out != expected {
                     return Err(format!(
-                        "10: node {node} has {} at {}, by the log it is {}",
+                        "10: node {node} has {} at {}, but the model has {}",
                         abbreviate(&out.escape_ascii().to_string()),
                         path.escape_ascii(),
                         abbreviate(&expected.escape_ascii().to_string())
@@ -252,7 +252,7 @@ impl Callers {
                 oracle.check_read(&query, &out).map_err(|error| format!("10: node {node}: {error}"))?;
             if revision != oracle.model.revision {
                 let latest = oracle.model.revision;
-                return Err(format!("10: node {node} is at revision {revision}, by the log it is {latest}"));
+                return Err(format!("10: node {node} is at revision {revision}, but the model is at {latest}"));
             }
             let Some(next) = next else { return Ok(()) };
             from = next;
@@ -336,7 +336,7 @@ impl World {
             callers.healthy_since.set(Some(self.now));
         }
         let reason = callers.slots.iter().find(|(_, slot)| slot.client.is_waiting());
-        let reason = reason.map(|(client_id, _)| format!("client {client_id} waits for an answer"));
+        let reason = reason.map(|(client_id, _)| format!("client {client_id} is waiting for a response"));
         let reason = reason.or_else(|| callers.shared.consul.catalog_oracle.busy_reason());
         // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting for it.
         let is_in_grace_period = self.now.since(callers.changed_at) < EVENT_DELAY_MAX;
@@ -381,7 +381,7 @@ impl World {
                 slot.dial_count += 1;
                 slot.dialled_at = now;
                 slot.state = DialState::Dialling(slot.dial_count);
-                self.log(|| format!("  caller {client_id} turns to node {target}"));
+                self.log(|| format!("  caller {client_id} connects to node {target}"));
                 self.net.for_node(machine(client_id)).dial(slot.dial_count, address(target));
             }
             DialState::Dialling(_) if now.since(slot.dialled_at) > RESPONSE_TIMEOUT => {
@@ -456,7 +456,7 @@ impl World {
                 }
             }
             OwnedNetEvent::Closed { conn, .. } if slot.state == DialState::Connected(conn) => {
-                self.log(|| format!("  caller {client_id} is cut off"));
+                self.log(|| format!("  caller {client_id} is disconnected"));
                 slot.reset(shared);
             }
             _ => {}

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, anyhow, bail};
 use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
 use quorate_checker::{Operation, RegisterOp, Reply};
 
@@ -249,11 +250,13 @@ impl Clients {
     }
 
     /// Checks that no client has read the value of a rejected write.
-    pub fn check_rejected_writes(&self) -> Result<(), String> {
+    pub fn check_rejected_writes(&self) -> Result<()> {
         let seen_values = self.history.iter().filter_map(|op| op.reply?.previous);
         let seen_values = seen_values.chain(self.local_reads.iter().map(|read| read.value));
         match seen_values.into_iter().find(|value| self.rejected_values.contains(value)) {
-            Some(value) => Err(format!("value {value} was refused for want of disk space, and is read")),
+            Some(value) => {
+                Err(anyhow!("a read returned value {value}, whose write was rejected for lack of disk space"))
+            }
             None => Ok(()),
         }
     }
@@ -277,7 +280,7 @@ impl Clients {
                 self.clients[client].state = State::Retrying { operation: Some(operation), request };
             }
             Some(operation) => {
-                assert_eq!(operation + 1, self.history.len(), "refused at once, or not at all");
+                assert_eq!(operation + 1, self.history.len(), "only a request that was just sent is rejected");
                 self.history.pop();
             }
             None => {}
@@ -295,7 +298,7 @@ impl Clients {
     }
 
     /// Checks that local reads return written values, and that their revisions never decrease within one process.
-    pub fn check_local_reads(&self) -> Result<(), String> {
+    pub fn check_local_reads(&self) -> Result<()> {
         let mut last_revisions: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         let writes: BTreeMap<u64, &Operation> = self
             .history
@@ -308,18 +311,18 @@ impl Clients {
         for read in &self.local_reads {
             let previous = last_revisions.entry((read.node, read.boot)).or_default();
             if read.revision < *previous {
-                return Err(format!("a local read went back in time: revision {previous}, then {read:?}"));
+                bail!("a local read went back in time: revision {previous}, then {read:?}");
             }
             *previous = read.revision;
             if read.value == 0 {
                 continue;
             }
             let Some(write) = writes.get(&read.value) else {
-                return Err(format!("a local read shows an unwritten value: {read:?}"));
+                bail!("a local read shows an unwritten value: {read:?}");
             };
             let is_future_write = write.reply.is_some_and(|reply| reply.revision > read.revision);
             if write.register != read.register || is_future_write {
-                return Err(format!("a local read shows another register or a later write: {read:?}, {write:?}"));
+                bail!("a local read shows another register or a later write: {read:?}, {write:?}");
             }
         }
         Ok(())

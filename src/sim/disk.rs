@@ -508,7 +508,7 @@ fn fault(operation: &'static str, file: File, offset: u64, reason: &str) -> Disk
 
 impl Disk for VirtualDisk {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
-        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not on a page");
+        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not aligned to a page");
         let end = offset + block.padded().len() as u64;
         let overlaps = |op: &DiskOp| match op {
             DiskOp::Write { file: other, offset: position, block } => {
@@ -523,7 +523,7 @@ impl Disk for VirtualDisk {
     }
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
-        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct read at {offset} is not on a page");
+        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct read at {offset} is not aligned to a page");
         self.start(token, DiskOp::Read { file, offset, len });
     }
 

@@ -107,7 +107,7 @@ impl World {
             self.epilogue.disk_image = Some((node, serial, last_index, disk_image)); // Wait until the leader knows of later batches.
             return true;
         }
-        self.log(|| format!("an old copy of node {node}'s disk is put back: its log ended at {last_index}"));
+        self.log(|| format!("an old copy of node {node}'s disk is restored: its log ended at {last_index}"));
         self.kill(node, true);
         self.oracles.forget(node);
         self.machine(node).disk.restore(disk_image);
@@ -150,7 +150,7 @@ impl World {
         if nodes.len() != 3 || !has_same_config || others.iter().any(|(_, base)| base.0 == 0 || *base > last_index) {
             return false;
         }
-        self.log(|| format!("an old copy of node {node}'s disk is put back, and {others:?} lose their snapshots"));
+        self.log(|| format!("an old copy of node {node}'s disk is restored, and {others:?} lose their snapshots"));
         nodes.iter().for_each(|&id| self.kill(id, true));
         self.oracles.forget(node);
         self.machine(node).disk.restore(disk_image.clone());
@@ -176,7 +176,7 @@ impl World {
                 || process.core.peers.latest_boot(member).is_some_and(is_older)
         }) {
             let node = member.id;
-            self.log(|| format!("node {node} is refused, and gets a new disk"));
+            self.log(|| format!("node {node} is rejected, and gets a new disk"));
             self.epilogue.restored = None;
             self.kill(node, true);
             self.oracles.forget(node);

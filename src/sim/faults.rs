@@ -43,15 +43,15 @@ kinds! {
     /// A random minority is partitioned from the rest.
     Minority,
     /// Each node reaches only its two neighbours.
-    Ring,
+    RingPartition,
     /// The cluster splits in two, and one node reaches both parts.
-    Bridge,
+    BridgePartition,
     /// One link is cut in one direction.
-    OneWay,
+    OneWayCut,
     /// One link is repeatedly cut and restored.
     Flap,
     /// All links stall and resume in random order.
-    Swizzle,
+    StallLinks,
     /// The leader's connections are reset while it keeps running.
     CloseLeaderLinks,
     /// Like `CloseLeaderLinks`, and new connections are refused. The leader appears dead but keeps running.
@@ -59,11 +59,11 @@ kinds! {
     /// All connections are reset several times, which forces retransmissions.
     ResetStorm,
     /// A stored bit flips in a header, a body, padding, a superblock copy or a snapshot.
-    Rot,
+    FlipBit,
     /// A sector at rest becomes unreadable.
     BadSector,
     /// A page reverts to its earlier contents.
-    Rollback,
+    StalePage,
     /// A disk fails every request for a while.
     DeadDisk,
     /// A disk is full for a while.
@@ -73,30 +73,30 @@ kinds! {
     /// A wall clock jumps by up to ten years.
     WallJump,
     /// A monotonic clock runs up to a tenth too fast or too slow.
-    Drift,
+    ClockDrift,
     /// The leader receives a request to transfer leadership.
     Transfer,
     /// A member leaves, joins, or is replaced.
-    Members,
+    ChangeMembers,
     /// A disk is replaced by an empty one.
     Wipe,
     /// The leader receives a request to take a snapshot.
     Snapshot,
     /// The newest committed batch on a disk is corrupted, and the machine loses power before the batch is read.
-    RotTail,
+    CorruptTail,
     /// A snapshot is corrupted and its machine loses power. This fault waits until all other nodes are intact.
-    RotSnapshot,
+    CorruptSnapshot,
     /// The leader is partitioned with its clients, and its disk is slow. Its unreplicated writes are torn by a power loss, or are
     /// still in flight when the partition heals.
-    LoneTail,
+    IsolateLeaderSlowDisk,
     /// Both body and frame are corrupted in a batch that the superblock records as durable.
-    RotBoth,
+    CorruptBodyAndFrame,
     /// A fault hits the next node that reaches a chosen `Trigger`, such as truncating its log or winning an election.
     AtTrigger,
     /// A fault hits each of the next few leaders right after its election.
     ShortEpochs,
     /// The leader is partitioned with its clients, and its disk stalls. It rejoins with unreplicated writes in flight.
-    LongTail,
+    IsolateLeaderStalledDisk,
     /// The leader starts a transfer and is partitioned before it learns the result. For a while, two leaders have clients.
     TwoLeaders,
     /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the leader's
@@ -214,7 +214,7 @@ impl SwarmConfig {
         // Some choices use a separate generator, so that they do not shift the random sequence of existing seeds.
         let mut side_rng = rng.clone();
         let is_enabled = |&kind: &Fault| match kind {
-            Fault::RotSnapshot | Fault::LoneTail | Fault::LateWrite => side_rng.chance(0.2),
+            Fault::CorruptSnapshot | Fault::IsolateLeaderSlowDisk | Fault::LateWrite => side_rng.chance(0.2),
             _ => rng.chance(enabled_ratio),
         };
         let mut enabled_faults: Vec<Fault> = Fault::ALL.iter().copied().filter(is_enabled).collect();
@@ -229,12 +229,12 @@ impl SwarmConfig {
             enabled_faults.retain(|kind| {
                 !matches!(
                     kind,
-                    Fault::Members
+                    Fault::ChangeMembers
                         | Fault::TwoLeaders
                         | Fault::LateMessages
                         | Fault::ForgottenLease
-                        | Fault::RotSnapshot
-                        | Fault::LoneTail
+                        | Fault::CorruptSnapshot
+                        | Fault::IsolateLeaderSlowDisk
                         | Fault::LateWrite
                 )
             });

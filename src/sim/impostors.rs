@@ -180,7 +180,9 @@ impl World {
             let is_member = log.configs().iter().any(|(_, config)| config.contains(disk));
             let has_keys = log.config_for(process.core.order.replica().commit()).1.has_keys();
             if has_keys && !is_member || sender.is_some_and(|sender| sender != disk.id) {
-                return self.fail(format!("node {node} takes an order of {disk}, for one of node {sender:?}: {page}"));
+                return self.fail(format!(
+                    "node {node} accepted an admin command from {disk} as one from node {sender:?}: {page}"
+                ));
             }
         }
     }

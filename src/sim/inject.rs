@@ -79,18 +79,18 @@ impl World {
                 }
                 self.isolate(&group, duration);
             }
-            Fault::Ring => {
+            Fault::RingPartition => {
                 let count = running.len();
                 let should_cut = |a: usize, b: usize| a != b && (a + 1) % count != b && (b + 1) % count != a;
                 self.cut_links_where(&running, duration, should_cut);
             }
-            Fault::Bridge => {
+            Fault::BridgePartition => {
                 let bridge = self.fault_rng.below(running.len() as u64) as usize;
                 self.cut_links_where(&running, duration, |a, b| {
                     a != bridge && b != bridge && (a < bridge) != (b < bridge)
                 });
             }
-            Fault::OneWay => {
+            Fault::OneWayCut => {
                 let other = *self.fault_rng.pick(&running);
                 self.cut_links(vec![(node, other)], duration);
             }
@@ -98,7 +98,7 @@ impl World {
                 let other = *self.fault_rng.pick(&running);
                 self.run_fault_step(FaultStep::Flap(node, other, 6));
             }
-            Fault::Swizzle => self.stall_links(&running, duration),
+            Fault::StallLinks => self.stall_links(&running, duration),
             Fault::CloseLeaderLinks => self.reset_connections(&[leader]),
             Fault::RefuseConnections => {
                 self.net.refusing_node = Some(leader);
@@ -106,7 +106,7 @@ impl World {
                 self.schedule(duration, Event::FaultStep(FaultStep::AcceptConnections));
             }
             Fault::ResetStorm => self.run_fault_step(FaultStep::ResetConnections(5)),
-            Fault::Rot | Fault::BadSector | Fault::Rollback => self.corrupt_page(node, fault, duration),
+            Fault::FlipBit | Fault::BadSector | Fault::StalePage => self.corrupt_page(node, fault, duration),
             // Skip this fault, because the node would lose its snapshot.
             Fault::DeadDisk if self.machine(node).disk.persists_all_writes => {}
             Fault::DeadDisk if self.corrupted_node.is_some_and(|other| other != node) => {}
@@ -130,7 +130,7 @@ impl World {
                 let ms = if self.fault_rng.chance(0.5) { years * 31_557_600_000 } else { years * 360_000 };
                 self.machine(node).clock.jump(ms);
             }
-            Fault::Drift => {
+            Fault::ClockDrift => {
                 let (now, rate) = (self.now, self.fault_rng.between(900, 1100));
                 self.machine(node).clock.drift(now, rate);
                 self.schedule(duration, Event::FaultStep(FaultStep::RestoreClock(node)));
@@ -143,15 +143,15 @@ impl World {
                 self.schedule(delay, Event::FaultStep(FaultStep::MaybeIsolate(leader)));
             }
             Fault::Snapshot => self.send_admin_request(leader, AdminRequest::Snapshot),
-            Fault::Members => self.plan_member_change(),
+            Fault::ChangeMembers => self.plan_member_change(),
             Fault::Wipe => self.replace_disk(),
-            Fault::RotTail => self.corrupt_tail(node),
-            Fault::RotBoth => self.corrupt_body_and_frame(node),
-            Fault::RotSnapshot => self.run_fault_step(FaultStep::CorruptSnapshot(50)),
-            Fault::LoneTail => self.isolate_with_unsynced_tail(leader),
+            Fault::CorruptTail => self.corrupt_tail(node),
+            Fault::CorruptBodyAndFrame => self.corrupt_body_and_frame(node),
+            Fault::CorruptSnapshot => self.run_fault_step(FaultStep::CorruptSnapshot(50)),
+            Fault::IsolateLeaderSlowDisk => self.isolate_with_unsynced_tail(leader),
             Fault::AtTrigger => self.set_random_trap(),
             Fault::ShortEpochs => self.trap_new_leaders(),
-            Fault::LongTail => self.isolate_with_stalled_disk(leader),
+            Fault::IsolateLeaderStalledDisk => self.isolate_with_stalled_disk(leader),
             Fault::TwoLeaders => self.inject_two_leaders(leader),
             Fault::ForgottenLease => self.begin_lease_fault(leader),
             Fault::LateMessages => self.delay_follower_messages(node, leader),
@@ -351,7 +351,7 @@ impl World {
             }
             self.log(|| format!("  {file}, page {page} of node {node}"));
             match fault {
-                Fault::Rollback => {
+                Fault::StalePage => {
                     let (old_bytes, disk) = (image.to_vec(), self.machine(node).disk.serial);
                     let step = FaultStep::Rollback { node, disk_serial: disk, file, page, old_bytes };
                     return self.schedule(duration, Event::FaultStep(step));

@@ -89,7 +89,7 @@ impl World {
         } else if self.phase == Phase::DataLoss && matches!(error, OpenError::BatchLost { .. }) {
             return self.epilogue.on_loss_reported(&error.to_string());
         } else if !is_disk_dead && !matches!(error, OpenError::Disk(_)) {
-            return self.fail(format!("node {node} will not start: {error}"));
+            return self.fail(format!("node {node} failed to start: {error}"));
         }
         self.machine(node).boot += 1;
         self.start_after(node, retry_delay);
@@ -122,6 +122,6 @@ impl World {
         for client in idle_clients {
             self.schedule(Nanos::from_millis(1), Event::Client(client));
         }
-        self.log(|| format!("node {node} is gone{}", if power_loss { ", with its power" } else { "" }));
+        self.log(|| format!("node {node} is killed{}", if power_loss { ", and loses power" } else { "" }));
     }
 }

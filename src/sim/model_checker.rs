@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Write as _;
 
+use anyhow::{Result, anyhow, bail};
 use quorate_base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, checksum};
 use quorate_journal::message::{HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder, SlotState, flag};
@@ -214,7 +215,7 @@ impl Model {
         actions
     }
 
-    fn apply(&mut self, action: Action) -> Result<(), String> {
+    fn apply(&mut self, action: Action) -> Result<()> {
         let count = self.members.len();
         match action {
             Action::Deliver { from, to } => {
@@ -274,7 +275,7 @@ impl Model {
                 let member = &mut self.members[node];
                 let mut body = BatchBuilder::default();
                 body.push(&[self.remaining.proposals; 64], 1);
-                member.replica.propose(member.now, 0, body, 0).map_err(|rejection| rejection.to_string())?;
+                member.replica.propose(member.now, 0, body, 0).map_err(|rejection| anyhow!("{rejection}"))?;
                 self.process_effects(node)
             }
             Action::ChangeMembers(node) => {
@@ -348,7 +349,7 @@ impl Model {
         }
     }
 
-    fn break_link(&mut self, a: usize, b: usize) -> Result<(), String> {
+    fn break_link(&mut self, a: usize, b: usize) -> Result<()> {
         let count = self.members.len();
         for (local, remote) in [(a, b), (b, a)] {
             self.links[local * count + remote].clear();
@@ -363,7 +364,7 @@ impl Model {
     }
 
     /// Carries out a node's effects and checks the invariants.
-    fn process_effects(&mut self, node: usize) -> Result<(), String> {
+    fn process_effects(&mut self, node: usize) -> Result<()> {
         let count = self.members.len();
         let node_id = NodeId(node as u8 + 1);
         let now = self.members[node].now;
@@ -376,10 +377,10 @@ impl Model {
                     if let Msg::VoteResponse { epoch, .. } = msg
                         && member.hard_state.promised < epoch
                     {
-                        return Err(format!(
-                            "{node_id} answers for epoch {epoch}, its disk has {}",
+                        bail!(
+                            "{node_id} responds in epoch {epoch}, but its disk has promised {}",
                             member.hard_state.promised
-                        ));
+                        );
                     }
                     self.links[node * count + usize::from(to.0) - 1].push_back(msg);
                 }
@@ -394,24 +395,24 @@ impl Model {
                 }
                 Effect::BecameLeader { epoch } => {
                     if let Some(other) = self.leaders.insert(epoch, node_id).filter(|&other| other != node_id) {
-                        return Err(format!("{node_id} and {other} both lead epoch {epoch}"));
+                        bail!("{node_id} and {other} both lead epoch {epoch}");
                     }
                     if !member.replica.config().is_voter(member.replica.member_id()) {
-                        return Err(format!("{node_id} leads epoch {epoch} and is no voter"));
+                        bail!("{node_id} leads epoch {epoch} but is not a voter");
                     }
                 }
                 Effect::Committed(up_to) => self.check_commit(node, up_to)?,
-                Effect::Halt(error) => return Err(format!("{node_id} halts: {error}")),
+                Effect::Halt(error) => bail!("{node_id} halts: {error}"),
                 _ => {}
             }
         }
         let member = &mut self.members[node];
         member.suspects_leader &= member.replica.leader().is_none();
-        member.replica.check_invariants().map_err(|error| format!("{node_id}: {error}"))
+        member.replica.check_invariants().map_err(|error| anyhow!("{node_id}: {error}"))
     }
 
     /// Checks that all nodes commit the same batches, and that a leader commits only batches that a majority has on disk.
-    fn check_commit(&mut self, node: usize, up_to: Index) -> Result<(), String> {
+    fn check_commit(&mut self, node: usize, up_to: Index) -> Result<()> {
         let replica = &self.members[node].replica;
         let first = self.committed.keys().next_back().map_or(Index(1), |last| last.next());
         for index in (1..=up_to.0).map(Index) {
@@ -428,12 +429,12 @@ impl Model {
                         config.voters().filter(|voter| has_batch(voter.id)).count() >= config.majority()
                     });
                 if !has_quorum {
-                    return Err(format!("batch {index} is called committed and no majority has it on disk"));
+                    bail!("batch {index} is committed, but is not durable on a majority");
                 }
             }
             let committed_chain = *self.committed.entry(index).or_insert(chain);
             if committed_chain != chain {
-                return Err(format!("two different batches are committed at {index}"));
+                bail!("two different batches are committed at {index}");
             }
         }
         Ok(())
@@ -490,7 +491,7 @@ fn normalize(text: &mut String, start: usize, now: Nanos) {
 }
 
 /// Explores all states within the bounds. Stops at the first violation and returns the path to it.
-pub fn explore(bounds: Bounds) -> Result<Outcome, String> {
+pub fn explore(bounds: Bounds) -> Result<Outcome> {
     let mut seen = HashSet::new();
     let mut text = String::new();
     let mut outcome = Outcome { states: 0, exhausted: true, states_with_leader: 0, states_with_change: 0 };
@@ -507,7 +508,7 @@ pub fn explore(bounds: Bounds) -> Result<Outcome, String> {
         };
         let mut next = model.clone();
         path.push(action);
-        next.apply(action).map_err(|error| format!("{error}; after {path:?}"))?;
+        next.apply(action).map_err(|error| anyhow!("{error}; after {path:?}"))?;
         if seen.len() < bounds.max_states && seen.insert(next.fingerprint(&mut text)) {
             outcome.states_with_leader +=
                 usize::from(next.members.iter().any(|member| member.replica.leader_epoch().is_some()));

@@ -548,7 +548,7 @@ impl Net for NodeNet<'_> {
         let now = self.net.now;
         let ends = self.net.pairs.get_mut(&pair).expect("found by its connection");
         let local_end = &mut ends[side];
-        assert!(local_end.sending.is_none(), "{}: a second send before the first came back", self.node);
+        assert!(local_end.sending.is_none(), "{}: a second send before the first has completed", self.node);
         assert!(!buffer.is_empty(), "{}: an empty send", self.node);
         let bytes = buffer.clone();
         local_end.sending = Some(buffer);

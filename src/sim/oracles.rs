@@ -6,6 +6,7 @@ mod checkpoints;
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow, bail};
 use ballots::Ballots;
 pub use checkpoints::decode_root;
 use quorate_base::ports::File;
@@ -115,7 +116,7 @@ impl Oracles {
         &mut self,
         replica: &Replica,
         disk: impl Fn(NodeId) -> Option<&'a VirtualDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let node_id = replica.node_id();
         let own_disk = disk(node_id).expect("a node that runs has a disk");
         self.check_promise(replica, own_disk)?;
@@ -135,19 +136,17 @@ impl Oracles {
 
     /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node considers durable. Also
     /// records the leaders' proposals for invariant 3.
-    fn check_durability(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<(), String> {
+    fn check_durability(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.entry(node_id).or_default();
         let from = view.durable.min(replica.durable()).max(log.base().index);
         for index in (from.0 + 1..=replica.durable().0).map(Index) {
             let Some(chain) = log.chain(index) else {
-                return Err(format!("7: node {node_id} calls {index} durable and does not know what it is"));
+                bail!("7: node {node_id} reports the unknown batch {index} as durable");
             };
             if let Some(part) = own_disk.durability.missing_part(index, chain) {
-                return Err(format!(
-                    "16: node {node_id} calls {index} durable before its disk does: its {part} is not"
-                ));
+                bail!("16: node {node_id} reports batch {index} as durable before its {part} is written");
             }
         }
         view.durable = replica.durable();
@@ -157,7 +156,7 @@ impl Oracles {
             if let (Some(header), Some(prev_chain)) = (log.header(index), log.chain(index.prev()))
                 && header.prev != prev_chain
             {
-                return Err(format!("2: node {node_id} has a batch {index} that does not continue its log"));
+                bail!("2: node {node_id} has a batch {index} that does not continue its log");
             }
             if let (Some(epoch), Some(chain)) = (log.epoch(index), log.chain(index))
                 && self.ballots.leaders.get(&epoch) == Some(&node_id)
@@ -174,11 +173,7 @@ impl Oracles {
 
     /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is durable on a majority of the
     /// configuration in force at its index.
-    fn check_commit<'a>(
-        &mut self,
-        replica: &Replica,
-        disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
-    ) -> Result<(), String> {
+    fn check_commit<'a>(&mut self, replica: &Replica, disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
         let prev_commit = self.views[&node_id].commit;
@@ -187,29 +182,27 @@ impl Oracles {
             let (epoch, log_index) = (replica.promised(), replica.commit());
             // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
             if log_index > log.base().index && log.epoch(log_index) != Some(epoch) {
-                return Err(format!("4: node {node_id} leads epoch {epoch} and counts {log_index} of an older one"));
+                bail!("4: node {node_id} leads epoch {epoch} and commits batch {log_index} of an older epoch");
             }
         }
         for index in (from.0 + 1..=replica.commit().0).map(Index) {
             let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
-                return Err(format!("2: node {node_id} commits {index} and does not know what it is"));
+                bail!("2: node {node_id} commits the unknown batch {index}");
             };
             if let Some(&(committed_chain, committed_epoch)) = self.committed.get(index.0 as usize - 1) {
                 if committed_chain != chain {
-                    return Err(format!(
-                        "2: at {index} node {node_id} commits a batch of epoch {epoch}, another of epoch {committed_epoch} is decided"
-                    ));
+                    bail!(
+                        "2: at {index} node {node_id} commits a batch of epoch {epoch}, \
+                         but one of epoch {committed_epoch} is committed"
+                    );
                 }
                 continue;
             }
             if self.commit_index().next() != index {
-                return Err(format!(
-                    "2: node {node_id} commits {index}, no node has committed {}",
-                    self.commit_index().next()
-                ));
+                bail!("2: node {node_id} commits {index}, but no node has committed {}", self.commit_index().next());
             }
             if !self.proposed.get(&index).is_some_and(|chains| chains.contains(&chain)) {
-                return Err(format!("3: at {index} node {node_id} commits what no leader of epoch {epoch} proposed"));
+                bail!("3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} proposed");
             }
             let (_, config) = log.config_for(index);
             let has_batch = |m: &&Member| {
@@ -225,10 +218,10 @@ impl Oracles {
                 .map(|(_, config)| config)
                 .any(|config| config.voters().filter(has_batch).count() >= config.majority());
             if count < config.majority() && !has_later_quorum {
-                return Err(format!(
+                bail!(
                     "8: node {node_id} commits {index} of epoch {epoch}; {count} of {} voters have it on disk",
                     config.voters().count()
-                ));
+                );
             }
             self.committed.push((chain, epoch));
             self.proposed = self.proposed.split_off(&index);
@@ -237,7 +230,7 @@ impl Oracles {
             && let Some(chain) = self.chain(log.base().index)
             && chain != log.base().chain
         {
-            return Err(format!("20: node {node_id} stands on a snapshot at {} of another log", log.base().index));
+            bail!("20: node {node_id} has a base at {} that belongs to another log", log.base().index);
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
         view.commit = view.commit.max(replica.commit());
@@ -245,12 +238,12 @@ impl Oracles {
     }
 
     /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership change.
-    fn check_config(&mut self, replica: &Replica) -> Result<(), String> {
+    fn check_config(&mut self, replica: &Replica) -> Result<()> {
         let (node_id, log) = (replica.node_id(), replica.log());
         let (config_index, last) = (log.config_index(), log.last_index().max(log.base().index));
         // A committed configuration from a snapshot or superblock may be ahead of the log.
         if config_index > last && config_index > self.commit_index() {
-            return Err(format!("8: node {node_id} obeys a configuration of {config_index}, its log ends at {last}"));
+            bail!("8: node {node_id} uses the configuration at {config_index}, but its log ends at {last}");
         }
         if replica.is_leader()
             && self.configs.last_key_value().is_none_or(|(recorded_index, _)| *recorded_index != config_index)
@@ -259,29 +252,29 @@ impl Oracles {
         }
         let pending = log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
         if replica.is_leader() && log.epoch(config_index) == Some(replica.promised()) && pending > 1 {
-            return Err(format!("8: node {node_id} leads with {pending} changes of members under way"));
+            bail!("8: node {node_id} leads with {pending} uncommitted membership changes");
         }
         Ok(())
     }
 
     /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that the batch is damaged.
-    fn check_committed_retained(&mut self, replica: &Replica) -> Result<(), String> {
+    fn check_committed_retained(&mut self, replica: &Replica) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.get_mut(&node_id).expect("checked above");
         if log.last_index().max(log.base().index) < view.retained_commit {
-            return Err(format!(
-                "5: node {node_id} once held the decided batch {}, its log now ends at {}",
+            bail!(
+                "5: node {node_id} once held the committed batch {}, but its log now ends at {}",
                 view.retained_commit,
                 log.last_index()
-            ));
+            );
         }
         if let Some(chain) = log.chain(view.retained_commit)
             && view.retained_commit.0 > 0
             && view.retained_commit > log.base().index
             && self.committed[view.retained_commit.0 as usize - 1].0 != chain
         {
-            return Err(format!("5: node {node_id} replaced the decided batch {}", view.retained_commit));
+            bail!("5: node {node_id} replaced the committed batch {}", view.retained_commit);
         }
         // A base replaces the batches below it only after the superblock records the base (`--realms`, seed 333).
         view.retained_commit = view.retained_commit.max(replica.durable_base().min(Index(self.committed.len() as u64)));
@@ -295,11 +288,7 @@ impl Oracles {
     }
 
     /// Invariant 20: the log is discarded only below a snapshot that a majority of the disks have.
-    fn check_base<'a>(
-        &mut self,
-        replica: &Replica,
-        disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
-    ) -> Result<(), String> {
+    fn check_base<'a>(&mut self, replica: &Replica, disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>) -> Result<()> {
         let node_id = replica.node_id();
         let base = replica.log().base().index;
         // Snapshot files sort last, so search the files in reverse order.
@@ -317,17 +306,17 @@ impl Oracles {
             let is_present =
                 |file| corrupted_files.contains(file) || local.get(file).is_some_and(|image| is_intact(image));
             if !files.iter().any(is_present) {
-                return Err(format!("20: node {node_id} calls a snapshot at {verified} verified, and it is not whole"));
+                bail!("20: node {node_id} reports the incomplete snapshot at {verified} as verified");
             }
         }
         // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted this snapshot
         // may have discarded the log below it.
         let last = replica.log().last_index().max(replica.log().base().index);
         if view.just_started && last < view.announced_snapshot {
-            return Err(format!(
-                "20: node {node_id} had told of a snapshot at {}; its log now ends at {last}, so that it is of no use",
+            bail!(
+                "20: node {node_id} announced a snapshot at {}, but its log now ends at {last}",
                 view.announced_snapshot
-            ));
+            );
         }
         if !replica.is_log_full() {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
@@ -344,18 +333,18 @@ impl Oracles {
         view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(files));
         let mut required_snapshots = view.required_snapshots.iter().flatten();
         if let Some(deleted_file) = required_snapshots.find(|file| !local.contains_key(file)) {
-            return Err(format!("20: node {node_id} has no state yet and gives {deleted_file} away"));
+            bail!("20: node {node_id} removed {deleted_file} before it had loaded a state");
         }
         let has_file = |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|f| local.contains_key(f));
         if base.0 > 0 && !replica.is_stateless() && !has_file(base) {
-            return Err(format!("20: node {node_id} stands on a snapshot at {base} that its disk does not have"));
+            bail!("20: node {node_id} has its base at {base}, but no snapshot file for it");
         }
         if base <= view.base {
             return Ok(());
         }
         view.base = base;
         if base > replica.commit() || base > Index(self.committed.len() as u64) {
-            return Err(format!("20: node {node_id} stands on a snapshot at {base}, which is not decided"));
+            bail!("20: node {node_id} has its base at {base}, which is not committed");
         }
         let has_snapshot = |m: &&Member| self.snapshots.get(&m.id).is_some_and(|newest| *newest >= base);
         // The leader may have used a configuration that this node has not received yet.
@@ -368,31 +357,31 @@ impl Oracles {
         let was_damaged = view.damaged.range(..=base).next().is_some();
         // Check only voters. A learner or a new node may not know the other members yet, and relies on the leader.
         if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
-            return Err(format!(
-                "20: node {node_id} lets go of the log up to {base}, and few have a snapshot: {:?}",
+            bail!(
+                "20: node {node_id} discards the log up to {base}, but no majority has a snapshot: {:?}",
                 self.snapshots
-            ));
+            );
         }
         Ok(())
     }
 
     /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark` are exempt,
     /// because recovery trusts their frames and the node detects damage only when it reads them.
-    pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<(), String> {
+    pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<()> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
             let (Some(header), Some(location)) = (slot.header, log.location(slot.index)) else { continue };
             let image = disk.contents().get(&File::Segment(location.file));
             let start = location.body_offset() as usize;
             let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
             if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()) != Some(header) {
-                return Err(format!("19: node {node} calls batch {} present, its disk has not got it", slot.index));
+                bail!("19: node {node} reports batch {} as present, but it is not intact on disk", slot.index);
             }
         }
         Ok(())
     }
 
     /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk has had another fault since.
-    pub fn check_repairs(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<(), String> {
+    pub fn check_repairs(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let fault_count = disk.fault_stats.total();
         let view = self.views.entry(node_id).or_default();
@@ -412,17 +401,17 @@ impl Oracles {
             let start = location.body_offset() as usize;
             let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
             if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()).as_ref() != Some(header) {
-                return Err(format!("18: node {node_id} calls batch {index} repaired, its disk has not got it"));
+                bail!("18: node {node_id} reports batch {index} as repaired, but it is not intact on disk");
             }
         }
         Ok(())
     }
 
     /// Invariant 10: all nodes have the same state at the same index.
-    pub fn check_digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<(), String> {
+    pub fn check_digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<()> {
         match self.digests.get(&index) {
             Some(&(other, recorded)) if recorded != digest => {
-                Err(format!("10: at {index} the states of nodes {other} and {node} differ"))
+                Err(anyhow!("10: at {index} the states of nodes {other} and {node} differ"))
             }
             Some(_) => Ok(()),
             None => {

@@ -43,8 +43,8 @@ impl Outsiders {
             let mut swarm = SwarmConfig::random(rng);
             if swarm.voters > 1 {
                 (swarm.has_outsiders, swarm.has_secret) = (true, rng.chance(0.3));
-                if !swarm.enabled_faults.contains(&Fault::Members) {
-                    swarm.enabled_faults.push(Fault::Members);
+                if !swarm.enabled_faults.contains(&Fault::ChangeMembers) {
+                    swarm.enabled_faults.push(Fault::ChangeMembers);
                 }
                 return swarm;
             }
@@ -116,7 +116,7 @@ impl World {
         }
         hello.encode(&mut bytes);
         bytes.extend(messages);
-        self.log(|| format!("  a stranger greets node {to} as node {from}"));
+        self.log(|| format!("  a non-member connects to node {to} as node {from}"));
         self.net.now = self.now;
         let net = &mut self.net.for_node(outsider_id(index));
         net.send(conn, bytes);
@@ -162,7 +162,7 @@ impl World {
             self.plan_member_change();
         } else if self.pending_changes.is_empty() && self.fault_rng.chance(0.01) {
             let duration = Nanos::from_millis(self.fault_rng.between(8, 20) * self.swarm.election_timeout_ms);
-            self.log(|| "node 1 sleeps through changes of members".into());
+            self.log(|| "node 1 is partitioned during membership changes".into());
             self.isolate(&[NodeId(1)], duration);
             self.schedule(duration.plus(Nanos::from_millis(5)), Event::LeaderFault(FaultAction::PowerLoss));
             let until = self.now.plus(duration);

@@ -51,7 +51,7 @@ impl World {
                 } else if elapsed > RECOVERY_TIMEOUT && !self.end_if_unrecoverable() {
                     let leader = self.leader().map(|leader| self.describe_node(leader));
                     self.fail(format!(
-                        "32: {served_ops} operations served in {} s without faults; changes still to be made: {:?}; {}; the \
+                        "32: {served_ops} operations served in {} s without faults; pending membership changes: {:?}; {}; the \
                          leader: {}",
                         elapsed.0 / 1_000_000_000,
                         self.pending_changes,
@@ -69,7 +69,7 @@ impl World {
                     self.enter_phase(if has_data_loss { Phase::DataLoss } else { Phase::Finished });
                 } else if elapsed > self.convergence_timeout() && !self.end_if_unrecoverable() {
                     let reason = self.busy_reason();
-                    self.fail(format!("32: the members have not come to rest: {reason}"));
+                    self.fail(format!("32: the members have not converged: {reason}"));
                 }
             }
             Phase::DataLoss => self.check_loss_reported(elapsed > RECOVERY_TIMEOUT),
@@ -86,7 +86,7 @@ impl World {
     }
 
     pub(super) fn enter_phase(&mut self, phase: Phase) {
-        self.log(|| format!("{phase:?}, {} operations answered", self.clients.acked));
+        self.log(|| format!("{phase:?}, {} operations acknowledged", self.clients.acked));
         self.phase = phase;
         self.phase_started_at = self.now;
         self.acked_before_phase = self.clients.acked;

@@ -34,7 +34,7 @@ impl World {
     pub(super) fn schedule_probes(&mut self, node: NodeId) {
         for mut probe in STARTED_PROBES.take() {
             let Step::Connect(endpoint) = probe.protocol.on_event(Word::Started) else {
-                self.fail("O: a probe that does not connect".into());
+                self.fail("O: a probe that does not connect");
                 continue;
             };
             let now = self.now;
@@ -75,7 +75,7 @@ impl World {
         policy: &AddressPolicy,
     ) -> Option<(&'static str, bool)> {
         let ip = endpoint.host.parse().ok().filter(|ip| policy.allows(*ip));
-        let Some(std::net::IpAddr::V4(ip)) = ip else { return Some(("no way there", false)) };
+        let Some(std::net::IpAddr::V4(ip)) = ip else { return Some(("no route to host", false)) };
         let host = NodeId(ip.octets()[3]);
         if self.net.is_cut(node, host) || self.net.is_cut(host, node) {
             return Some(("i/o timeout", false));

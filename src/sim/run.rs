@@ -52,7 +52,7 @@ pub fn run(scenario: Scenario, seed: u64, print: bool) -> RunResult {
     world.run();
     world.collect_stats();
     let summary = format!(
-        "{} voters, {} operations answered, {} faults, {} crashes in {:.1} s",
+        "{} voters, {} operations acknowledged, {} faults, {} crashes in {:.1} s",
         world.swarm.voters,
         world.clients.acked,
         world.stats.faults,

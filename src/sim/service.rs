@@ -75,7 +75,7 @@ impl World {
                 continue;
             }
             let Some(Reply::Done { previous, revision }) = outcome else {
-                return self.fail(format!("node {node} answers client {} with {outcome:?}", request_ref.client));
+                return self.fail(format!("node {node} responded to client {} with {outcome:?}", request_ref.client));
             };
             if self.clients.on_reply(now, request_ref, boot, previous, revision) {
                 let remaining = Nanos(1_000 * self.rng.between(1, self.clients.options.think_time_us));

@@ -7,6 +7,7 @@
 mod client;
 mod oracle;
 
+use anyhow::{Result, bail};
 use client::{Client, Cutoff};
 use oracle::SessionOracle;
 use quorate_base::ports::Net;
@@ -78,12 +79,12 @@ pub struct SessionClients {
 
 impl SessionClients {
     /// Generates a configuration with several voters, so that a node can be partitioned from a majority. It disables
-    /// `Fault::Members` and the epilogue.
+    /// `Fault::ChangeMembers` and the epilogue.
     pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
         loop {
             let mut swarm = SwarmConfig::random(rng);
             if swarm.voters > 1 {
-                swarm.enabled_faults.retain(|kind| *kind != Fault::Members);
+                swarm.enabled_faults.retain(|kind| *kind != Fault::ChangeMembers);
                 (swarm.loses_all_copies, swarm.restores_old_disk) = (false, false);
                 return swarm;
             }
@@ -127,11 +128,11 @@ impl SessionClients {
     /// Describes why the run cannot end yet.
     fn busy_reason(&self) -> Option<String> {
         let busy = self.clients.iter().find(|actor| actor.client.session.is_open && actor.client.has_pending());
-        busy.map(|actor| format!("guest {} waits for an answer", actor.client.index))
+        busy.map(|actor| format!("session client {} is waiting for a response", actor.client.index))
     }
 
     /// Checks the clients' watches, ephemeral znodes and unacknowledged creates against a node's final state.
-    fn check_final_state(&self, machine: &Machine) -> Result<(), String> {
+    fn check_final_state(&self, machine: &Machine) -> Result<()> {
         let Some(process) = &machine.process else { return Ok(()) };
         let tree = process.core.apply.machine().tree();
         for SessionClient { client, .. } in &self.clients {
@@ -139,13 +140,13 @@ impl SessionClients {
             for (path, watch_zxid) in client.pending_watches() {
                 let current_zxid = tree.mzxid(path.as_bytes());
                 if current_zxid != Some(watch_zxid) {
-                    return Err(format!(
-                        "26: client {index}'s watch of {path} was set at zxid {watch_zxid}, it is at {current_zxid:?}, and no event came"
-                    ));
+                    bail!(
+                        "26: client {index}'s watch of {path} was set at zxid {watch_zxid}, and got no event for {current_zxid:?}"
+                    );
                 }
             }
             if let Some(path) = client.expected_ephemerals().find(|path| tree.mzxid(path.as_bytes()).is_none()) {
-                return Err(format!("23: client {index}'s session lives, and its {path} is gone"));
+                bail!("23: client {index} has a live session, but its ephemeral {path} is missing");
             }
             for create in &client.unknown_creates {
                 let cutoff = match create.cutoff {
@@ -157,10 +158,10 @@ impl SessionClients {
                     },
                 };
                 if let Some(zxid) = tree.mzxid(create.path.as_bytes()).filter(|&zxid| zxid > cutoff) {
-                    return Err(format!(
-                        "22: client {index}'s {} was made at {zxid}; its session had left that server, or ended, by {cutoff}",
+                    bail!(
+                        "22: client {index}'s {} was created at {zxid}, but its session had moved or ended by {cutoff}",
                         create.path
-                    ));
+                    );
                 }
             }
         }
@@ -200,7 +201,7 @@ impl World {
                 actor.dials += 1;
                 actor.dialled_at = now;
                 actor.state = DialState::Dialling(actor.dials);
-                self.log(|| format!("  guest {index} turns to node {to}"));
+                self.log(|| format!("  client {index} connects to node {to}"));
                 self.net.for_node(machine(index)).dial(actor.dials, address(to));
                 pool.stats.reconnects += u64::from(actor.client.session.id != 0);
             }
@@ -225,11 +226,11 @@ impl World {
                 let out =
                     if was_closing { Vec::new() } else { actor.client.next_requests(now, request_rate, acked_zxid) };
                 if actor.client.is_closing() && !was_closing {
-                    self.log(|| format!("  guest {index} closes its session"));
+                    self.log(|| format!("  client {index} closes its session"));
                     pool.oracle.on_close_request(actor.client.session.id);
                 }
                 if !out.is_empty() {
-                    self.log(|| format!("  guest {index} waits for {:?}", actor.client.session.pending));
+                    self.log(|| format!("  client {index} waits for {:?}", actor.client.session.pending));
                     actor.outbox.extend_from_slice(&out);
                     self.flush_session_client(actor);
                 }
@@ -291,7 +292,7 @@ impl World {
                 }
                 if actor.client.session.id != id || actor.client.session.is_open != was_open {
                     let (open, now) = (actor.client.session.is_open, actor.client.session.id);
-                    self.log(|| format!("  guest {index}: session {id:x}, now {now:x}, open {open}"));
+                    self.log(|| format!("  client {index}: session {id:x}, now {now:x}, open {open}"));
                 }
                 if actor.client.is_disconnected() {
                     self.disconnect_session_client(actor);
@@ -301,7 +302,7 @@ impl World {
                 }
             }
             OwnedNetEvent::Closed { conn, .. } if actor.state == DialState::Connected(conn) => {
-                self.log(|| format!("  guest {index} is cut off"));
+                self.log(|| format!("  client {index} is disconnected"));
                 actor.state = DialState::Disconnected;
                 (actor.sending, actor.outbox) = (false, Vec::new());
                 actor.client.on_disconnect();
@@ -339,10 +340,12 @@ impl World {
         }
     }
 
-    pub(crate) fn check_session_clients(&self) -> Result<(), String> {
+    pub(crate) fn check_session_clients(&self) -> Result<()> {
         let Some(pool) = &self.session_clients else { return Ok(()) };
-        let members = self.machines.iter().filter(|machine| machine.should_run);
-        members.map(|machine| pool.check_final_state(machine)).find(Result::is_err).unwrap_or(Ok(()))
+        self.machines
+            .iter()
+            .filter(|machine| machine.should_run)
+            .try_for_each(|machine| pool.check_final_state(machine))
     }
 
     pub(crate) fn collect_session_stats(&mut self) {

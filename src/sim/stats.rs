@@ -179,14 +179,14 @@ impl Stats {
                 ("members that returned alone", self.outages),
                 ("snapshot installs", self.installs),
                 ("member changes", self.member_changes),
-                ("native reads answered without a leader", self.leaderless_native),
-                ("etcd reads answered without a leader", self.leaderless_etcd),
-                ("Consul reads answered without a leader", self.leaderless_consul),
-                ("DNS queries answered without a leader", self.leaderless_dns),
-                ("answers to native clients", self.caller_replies),
-                ("answers to etcd clients", self.etcd_replies),
-                ("answers to Consul clients", self.consul_replies),
-                ("answers to ZooKeeper clients", self.zk_replies),
+                ("native reads served without a leader", self.leaderless_native),
+                ("etcd reads served without a leader", self.leaderless_etcd),
+                ("Consul reads served without a leader", self.leaderless_consul),
+                ("DNS queries served without a leader", self.leaderless_dns),
+                ("responses to native clients", self.caller_replies),
+                ("responses to etcd clients", self.etcd_replies),
+                ("responses to Consul clients", self.consul_replies),
+                ("responses to ZooKeeper clients", self.zk_replies),
             ];
         }
         if scenario == Scenario::Outsiders {
@@ -194,15 +194,15 @@ impl Stats {
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("member changes", self.member_changes),
-                ("messages of strangers that were rejected", self.outsider_messages),
-                ("orders of removed members that were refused", self.admin_commands_rejected),
+                ("rejected messages from non-members", self.outsider_messages),
+                ("rejected admin commands from removed members", self.admin_commands_rejected),
             ];
         }
         if scenario == Scenario::Sessions {
             return vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
-                ("answers to sessions", self.session_replies),
+                ("responses to sessions", self.session_replies),
                 ("events of watches", self.session_events),
                 ("events that were missed", self.session_missed),
                 ("sessions resumed", self.session_reconnects),
@@ -213,7 +213,7 @@ impl Stats {
             return vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
-                ("answers to etcd's clients", self.etcd_replies),
+                ("responses to etcd clients", self.etcd_replies),
                 ("events of their watches", self.etcd_events),
                 ("progress notifications", self.etcd_progress),
                 ("watches overtaken by compaction", self.caller_compacted),
@@ -225,8 +225,8 @@ impl Stats {
             return vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
-                ("answers to Consul's clients", self.consul_replies),
-                ("answers to blocking queries", self.consul_blocking_replies),
+                ("responses to Consul clients", self.consul_replies),
+                ("responses to blocking queries", self.consul_blocking_replies),
                 ("sessions and checks that expired", self.consul_expired),
                 ("probes of hosts and ports", self.consul_probes),
             ];
@@ -235,12 +235,12 @@ impl Stats {
             return vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
-                ("answers to native clients", self.caller_replies),
+                ("responses to native clients", self.caller_replies),
                 ("events of their watches", self.caller_events),
                 ("requests that they sent again", self.caller_resent),
                 ("watches overtaken by compaction", self.caller_compacted),
                 ("leases and sessions that expired", self.leases_expired),
-                ("answers to ZooKeeper's clients", self.zk_replies),
+                ("responses to ZooKeeper clients", self.zk_replies),
                 ("events of their watches", self.zk_events),
                 ("containers and TTL nodes removed", self.nodes_reaped),
                 ("multis that failed", self.multis_failed),
@@ -260,20 +260,20 @@ impl Stats {
             ("checkpoints abandoned", self.checkpoints_abandoned),
             ("leaves evicted", self.evicted_leaves),
             ("leaves repaired by a peer", self.repaired_leaves),
-            ("bytes of differences", self.received_bytes),
+            ("bytes of deltas", self.received_bytes),
             ("snapshot installs", self.installs),
             ("clusters raised to a new feature level", self.level_upgrades),
             ("log wraps", self.wraps),
             ("member changes", self.member_changes),
             ("read-index races", self.read_races),
-            ("reads answered by the lease", self.lease_reads),
+            ("reads served under the lease", self.lease_reads),
             ("crashes in recovery", self.crashes_in_recovery),
-            ("writes that landed after their process", self.late_writes),
+            ("writes that completed after their process died", self.late_writes),
             ("disks restored from old copies", self.disks_restored),
             ("of them, disks that no member remembered", self.restored_disks_admitted),
             ("batches of which all copies were lost", self.all_copies_lost),
             ("clusters of which all snapshots were lost", self.all_snapshots_lost),
-            ("changes refused for lack of disk space", self.rejected_disk_full),
+            ("writes rejected for lack of disk space", self.rejected_disk_full),
         ]
     }
 }
@@ -292,7 +292,7 @@ impl fmt::Display for Stats {
             writeln!(f, "{count:>12} {name}")?;
         }
         let other_counters = [
-            ("operations answered", self.acked),
+            ("operations acknowledged", self.acked),
             ("operations with unknown outcome", self.unknown),
             ("faults injected", self.faults),
             ("crashes", self.crashes),
@@ -305,16 +305,16 @@ impl fmt::Display for Stats {
             ("nodes stopped since their build was too old", self.too_old),
             ("starts repeated because of a damaged leaf", self.damaged_leaf_restarts),
             ("leaves read with a blocking call", self.blocking_reads),
-            ("frames refused", self.rejected_frames),
+            ("frames rejected", self.rejected_frames),
             ("closed links taken as hints", self.leader_down_hints),
             ("batches sent again", self.resends),
             ("requests sent again by clients", self.client_retries),
             ("lost batches settled by vote", self.lost_slots_replaced),
-            ("worlds that ended without a copy of an undecided batch", self.uncommitted_batches_lost),
+            ("worlds that ended without a copy of an uncommitted batch", self.uncommitted_batches_lost),
             ("worlds in which no node could lead", self.election_deadlocks),
             ("reports that no node can lead", self.alarms),
             ("worlds in which all complete logs lost their snapshots", self.states_lost),
-            ("searches given up", self.searches_abandoned),
+            ("linearizability searches abandoned", self.searches_abandoned),
             ("events", self.events),
         ];
         for (name, count) in other_counters {

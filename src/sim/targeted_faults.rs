@@ -152,7 +152,7 @@ impl World {
             if self.traps[index].remaining == 0 {
                 self.traps.remove(index);
             }
-            self.log(|| format!("node {node} has come to {trigger:?}: {action:?}"));
+            self.log(|| format!("node {node} has reached {trigger:?}: {action:?}"));
             let delay = Nanos(1_000 * self.fault_rng.below(max_delay_us));
             if matches!(action, FaultAction::IsolateOldLeaders | FaultAction::Pause(_)) {
                 self.apply_fault(node, boot, action); // Act before the node's message can arrive.

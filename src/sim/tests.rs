@@ -32,7 +32,7 @@ fn fault_free_world_with(seed: u64, voters: u8) -> World {
 
 fn run_until(world: &mut World, description: &str, condition: impl Fn(&World) -> bool) {
     while !condition(world) {
-        assert!(world.step(), "the run ended, and still not: {description}; {:?}", world.failure);
+        assert!(world.step(), "the run ended while waiting for: {description}; {:?}", world.failure);
     }
 }
 
@@ -118,7 +118,7 @@ fn commands_of_removed_members_are_rejected() {
         assert_eq!(run.failure, None, "seed {seed}");
         rejected += run.stats.admin_commands_rejected;
     }
-    assert!(rejected > 0, "no order was refused");
+    assert!(rejected > 0, "no admin command was rejected");
 }
 
 /// Invariant 34: a leader that cannot write steps down within one election timeout and reports the failure.
@@ -235,7 +235,7 @@ fn leadership_is_stable_when_all_disks_are_full() {
         let rejected = world.stats.rejected_disk_full;
         run_until(&mut world, "time passes", |world| world.now > deadline);
         assert_eq!((epoch(&world), &world.failure), (before, &None), "seed {seed}");
-        assert!(world.stats.rejected_disk_full > rejected, "seed {seed}: clients are told nothing");
+        assert!(world.stats.rejected_disk_full > rejected, "seed {seed}: no write was rejected");
     }
 }
 
@@ -272,7 +272,7 @@ fn world_with_data_loss(seed: u64, [log_holder, snapshot_holder, laggard]: [Node
         let store = &world.machines[index_of(node)].process.as_ref().expect("the process runs").core.store;
         store.log().superblock().hard_state.base.index
     };
-    run_until(&mut world, "one stands on a later snapshot than the other", |world| {
+    run_until(&mut world, "the two nodes must have different bases", |world| {
         base(world, log_holder) > laggard_last && base(world, snapshot_holder) > base(world, log_holder)
     });
     let lost_index = base(&world, snapshot_holder);

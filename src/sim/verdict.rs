@@ -1,8 +1,8 @@
 //! The checks at the end of a run: the members have converged, and all responses were correct.
 
+use anyhow::{Result, anyhow, bail};
 use quorate_base::{Index, Nanos, NodeId};
 use quorate_checker::{CheckError, check_linearizable, check_revision_order};
-use quorate_journal::message::HardState;
 use quorate_journal::{self as journal, ExpectedOwner, Slot};
 use quorate_replica::Replica;
 
@@ -63,11 +63,11 @@ impl World {
             machine.process.as_ref().map(|process| (machine.id, process.core.order.unapplied_count()))
         });
         if let Some((node, count)) = unapplied.into_iter().find(|(_, count)| *count > 0) {
-            return format!("{count} parcels of node {node}'s clients are never applied");
+            return format!("{count} proposals of node {node}'s clients have not been applied");
         }
         match (0..self.clients.len()).filter(|&client| self.clients.is_waiting(client)).count() {
             0 => self.sessions_busy_reason().or_else(|| self.callers_busy_reason()).unwrap_or_default(),
-            count => format!("{count} clients wait"),
+            count => format!("{count} clients are waiting"),
         }
     }
 
@@ -78,25 +78,25 @@ impl World {
         }
     }
 
-    fn check_all(&mut self) -> Result<(), String> {
+    fn check_all(&mut self) -> Result<()> {
         let history = &self.clients.history;
-        check_revision_order(history).map_err(|violation| format!("9, 12: {violation}"))?;
+        check_revision_order(history).map_err(|violation| anyhow!("9, 12: {violation}"))?;
         match check_linearizable(history, STATES_MAX).map_err(|violation| *violation) {
             // Operations with unknown outcomes made the search too long. This is not a failure, because the revision check has
             // passed.
             Err(CheckError::SearchLimitReached { .. }) => self.stats.searches_abandoned += 1,
-            result => result.map_err(|violation| format!("12: {violation}"))?,
+            result => result.map_err(|violation| anyhow!("12: {violation}"))?,
         }
-        self.clients.check_local_reads().map_err(|error| format!("12: {error}"))?;
-        self.clients.check_rejected_writes().map_err(|error| format!("12: {error}"))?;
+        self.clients.check_local_reads().map_err(|error| anyhow!("12: {error}"))?;
+        self.clients.check_rejected_writes().map_err(|error| anyhow!("12: {error}"))?;
         self.check_session_clients()?;
-        self.check_callers()?;
+        self.check_callers().map_err(|error| anyhow!(error))?;
         self.check_states()?;
         self.check_disks()
     }
 
     /// Invariant 10: the members' states are equal.
-    fn check_states(&mut self) -> Result<(), String> {
+    fn check_states(&mut self) -> Result<()> {
         for machine in &mut self.machines {
             if let Some(process) = &mut machine.process {
                 let index = process.core.apply.applied();
@@ -110,7 +110,7 @@ impl World {
 
     /// Invariants 17, 18 and 21: after a final power loss, every disk recovers the committed log, and a second recovery gives the
     /// same result.
-    fn check_disks(&mut self) -> Result<(), String> {
+    fn check_disks(&mut self) -> Result<()> {
         let nodes: Vec<NodeId> = self.replicas().map(|(node, ..)| node).collect();
         for &node in &nodes {
             let base = self.machine(node).process.as_ref().map(|p| p.core.order.replica().log().base());
@@ -123,13 +123,13 @@ impl World {
             disk.now = now;
             let examine = |disk: &mut crate::disk::VirtualDisk| {
                 let recovery =
-                    journal::examine(disk, &params, owner).map_err(|error| format!("17: node {node}: {error}"))?;
-                let slots = recovery.log.slots().copied().collect();
-                Ok::<(HardState, Vec<Slot>), String>((recovery.superblock.hard_state, slots))
+                    journal::examine(disk, &params, owner).map_err(|error| anyhow!("17: node {node}: {error}"))?;
+                let slots: Vec<Slot> = recovery.log.slots().copied().collect();
+                anyhow::Ok((recovery.superblock.hard_state, slots))
             };
             let (hard_state, slots) = examine(disk)?;
             let opened =
-                journal::open(disk, &params, owner, now.0).map_err(|error| format!("21: node {node}: {error}"))?;
+                journal::open(disk, &params, owner, now.0).map_err(|error| anyhow!("21: node {node}: {error}"))?;
             let (hard_state_after, slots_after) = examine(disk)?;
             if slots != slots_after
                 || hard_state_after.promised != hard_state.promised
@@ -138,11 +138,11 @@ impl World {
                 let differs = |n: &usize| slots.get(*n) != slots_after.get(*n);
                 let mismatch = (0..slots.len().max(slots_after.len())).find(differs);
                 let (first, second) = (mismatch.and_then(|n| slots.get(n)), mismatch.and_then(|n| slots_after.get(n)));
-                return Err(format!(
+                bail!(
                     "21: two recoveries of node {node} differ: {} and {} slots, {first:?} and {second:?}",
                     slots.len(),
                     slots_after.len()
-                ));
+                );
             }
             let committed = self.oracles.commit_index();
             for index in (base.0 + 1..=committed.0).map(Index) {
@@ -151,10 +151,10 @@ impl World {
                 let is_present = slot.is_some_and(|slot| slot.is_present());
                 // Tolerate injected damage that the node has not discovered yet.
                 if chain != self.oracles.chain(index) && is_present {
-                    return Err(format!("17: node {node} has another batch at {index} than was decided"));
+                    bail!("17: node {node} has a batch at {index} that differs from the committed one");
                 }
                 if slot.is_none() {
-                    return Err(format!("17: node {node} has lost the decided batch {index}"));
+                    bail!("17: node {node} has lost the committed batch {index}");
                 }
             }
         }
@@ -199,7 +199,7 @@ pub fn describe(replica: &Replica) -> String {
         match replica.leader() {
             Some(leader) if leader == replica.node_id() => "leads".into(),
             Some(leader) => format!("follows {leader}"),
-            None => "seeks".into(),
+            None => "has no leader".into(),
         },
         log.base().index,
         replica.commit(),

@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::fmt::Display;
 
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
 use quorate_journal as journal;
@@ -276,7 +277,7 @@ impl World {
         disk.wipe();
         let options = std::mem::take(&mut disk.options);
         journal::format(disk, CLUSTER, MemberId { id: node, incarnation }, config, boot, &params)
-            .expect("an honest, empty disk takes a format");
+            .expect("formatting an empty disk without faults succeeds");
         disk.options = options;
         disk.durability.incarnation = incarnation;
     }
@@ -309,10 +310,9 @@ impl World {
         self.heap.push(ScheduledEvent(Reverse((time, tie_breaker, self.event_sequence)), event));
     }
 
-    pub fn fail(&mut self, error: String) {
-        if self.failure.is_none() {
-            self.failure = Some(error);
-        }
+    /// Ends the run. Only the first failure is kept.
+    pub fn fail(&mut self, error: impl Display) {
+        self.failure.get_or_insert_with(|| error.to_string());
     }
 
     pub fn log(&self, message: impl FnOnce() -> String) {
@@ -329,7 +329,7 @@ impl World {
     /// Handles the next event. Returns false when the run has ended.
     pub fn step(&mut self) -> bool {
         let Some(ScheduledEvent(Reverse((time, ..)), event)) = self.heap.pop() else {
-            self.fail("nothing is left to happen".into());
+            self.fail("the event queue is empty");
             return false;
         };
         self.now = self.now.max(time);
@@ -559,11 +559,11 @@ impl World {
             return self.fail(format!("7: node {node} writes to {conflict} while an earlier write to it is in flight"));
         }
         if let Some(other) = self.find_stale_leaseholder(node) {
-            return self.fail(format!("9: node {node} leads, and node {other} may still answer reads by its clock"));
+            return self.fail(format!("9: node {node} leads, but node {other} still has a valid lease"));
         }
         let promised = replica.promised();
         if promised.0 >= FORGED_EPOCH_MIN {
-            return self.fail(format!("6: node {node} has promised epoch {promised}, which came from a stranger"));
+            return self.fail(format!("6: node {node} has promised epoch {promised}, which came from a non-member"));
         }
         let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
         self.log(|| format!("node {node} halts: {error}"));
@@ -581,7 +581,7 @@ impl World {
             self.stats.damaged_leaf_restarts += 1;
         } else if machine.disk.error_count() == machine.disk_errors_at_start {
             return self.fail(format!(
-                "node {node} halts and its disk has not failed in this life: {error}; {}",
+                "node {node} halted although its disk has not failed since it started: {error}; {}",
                 self.describe_node(node)
             ));
         }

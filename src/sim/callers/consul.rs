@@ -50,7 +50,7 @@ impl ConsulHistory {
     /// Checks and records an observed value. `min_index` is the lowest index allowed, given the responses before this request.
     pub fn observe(&mut self, key: &str, index: u64, value: &str, min_index: u64) -> Verdict {
         if index < min_index {
-            return Err(format!("12: {key} is shown as of index {index}, {min_index} was seen before"));
+            return Err(format!("12: a read of {key} returned index {index}, but a client had seen {min_index}"));
         }
         if self.failed_values.contains(value) {
             return Err(format!("5: {key} has the value of a write that was reported as failed"));
@@ -190,16 +190,16 @@ impl ConsulClient {
                 self.seen_indexes.insert(key, index);
             }
             (PendingRequest::Read { key, min_index: 1.. }, 404) => {
-                return Err(format!("5: {key} was written, and is gone"));
+                return Err(format!("5: the acknowledged write of {key} is lost"));
             }
             (PendingRequest::Lock | PendingRequest::Renew, 200) if self.is_destroyed => {
-                return Err("22: a session is served that its client has ended".into());
+                return Err("22: a destroyed session is still usable".into());
             }
             (PendingRequest::Lock, 200) => {
                 let (count, session) = (number(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
                 let holder = shared.consul.holders.entry(count).or_insert_with(|| session.clone());
                 if *holder != session {
-                    return Err(format!("29: two sessions have the lock with count {count}"));
+                    return Err(format!("29: two sessions hold the lock with lock index {count}"));
                 }
             }
             (PendingRequest::CreateSession, 200) => {
@@ -217,7 +217,7 @@ impl ConsulClient {
             (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock | PendingRequest::Unlock, 409) => {
             }
             (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 200) => {}
-            (_, status) => return Err(format!("12: an answer with status {status}: {}", response.text())),
+            (_, status) => return Err(format!("12: unexpected response with status {status}: {}", response.text())),
         }
         Ok(())
     }

@@ -80,7 +80,7 @@ impl SwarmConfig {
     pub fn for_first_seconds(&mut self) {
         use Fault::*;
         let allowed_faults =
-            [Isolate, IsolateLeader, Minority, OneWay, Flap, WallJump, Transfer, Members, Wipe, Snapshot];
+            [Isolate, IsolateLeader, Minority, OneWayCut, Flap, WallJump, Transfer, ChangeMembers, Wipe, Snapshot];
         self.enabled_faults.retain(|kind| allowed_faults.contains(kind));
         self.enabled_faults.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
         self.disk_options.clear_faults();
@@ -244,9 +244,8 @@ impl FirstSeconds {
             let (node, door) = (read.node, read.reader.door);
             if read.requires_response && world.machine(node).boot == read.boot {
                 let (ms, activity) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
-                world.fail(format!(
-                    "38: node {node} does not answer a local read ({door:?}) within {ms} ms: {activity}"
-                ));
+                world
+                    .fail(format!("38: node {node} does not serve a local read ({door:?}) within {ms} ms: {activity}"));
             }
             read.conn.into_iter().for_each(|conn| world.net.for_node(door.machine()).close(conn));
         }

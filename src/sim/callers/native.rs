@@ -258,12 +258,12 @@ impl NativeClient {
         out: &mut Vec<u8>,
     ) -> Verdict {
         let request_id = header.request_id;
-        match ResponseKind::from_byte(header.kind).ok_or("an answer of no known kind")? {
+        match ResponseKind::from_byte(header.kind).ok_or("a response of an unknown kind")? {
             ResponseKind::Welcome => self.conn.is_ready = true,
             ResponseKind::Pong => drop(self.pending.remove(&request_id)),
             ResponseKind::Event => {
                 let Some(watch) = self.watches.get_mut(&request_id) else {
-                    return Err("26: an event of a watch that is not open".into());
+                    return Err("26: an event arrived for a watch that is not open".into());
                 };
                 let observed = watch.on_event(body, shared)?;
                 self.seen_revision = self.seen_revision.max(observed);
@@ -276,11 +276,15 @@ impl NativeClient {
                     Some(PendingRequest::Watch(watch)) => Some(watch),
                     _ => None,
                 };
-                let watch = self.watches.remove(&request_id).or(pending).ok_or("26: a watch ends that is not open")?;
+                let watch = self
+                    .watches
+                    .remove(&request_id)
+                    .or(pending)
+                    .ok_or("26: the server ended a watch that is not open")?;
                 watch.on_end(code, revision, shared)?;
             }
             ResponseKind::LeaseExpired => {
-                let lease = wire::decode_u64(body).ok_or("a lease that is gone without its number")?;
+                let lease = wire::decode_u64(body).ok_or("a lease expiry without a lease id")?;
                 self.leases.retain(|id| *id != lease);
             }
             ResponseKind::Error => {
@@ -323,7 +327,7 @@ impl NativeClient {
             }
             (None, Some(ErrorCode::BadRequestId), _) => Ok(()), // A watch that ended before it was cancelled.
             (_, fault, status) => {
-                Err(format!("12: request {request_id} (waited for: {was_pending}) fails with {fault:?}, {status:?}"))
+                Err(format!("12: request {request_id} (pending: {was_pending}) failed with {fault:?}, {status:?}"))
             }
         }
     }
@@ -352,7 +356,7 @@ impl NativeClient {
                 let reply = Reply::decode(&mut &body[..]).ok_or("a session without a reply")?;
                 let id = reply.body.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
                 if !shared.oracle.has_session(id) {
-                    return Err(format!("11: session {id} is opened, and the log does not have it"));
+                    return Err(format!("11: session {id} was opened, but is not in the log"));
                 }
                 self.session = Some(ClientSession { id, last_request: 0 });
             }
@@ -361,7 +365,7 @@ impl NativeClient {
                 if revision < min_revision {
                     let (number, consistency) = if is_linearizable { (12, "linearizable") } else { (13, "local") };
                     return Err(format!(
-                        "{number}: a {consistency} read shows revision {revision}, {min_revision} had been shown before it was asked"
+                        "{number}: a {consistency} read returned revision {revision}, but {min_revision} was seen before it was sent"
                     ));
                 }
                 observed = revision;
@@ -521,7 +525,7 @@ impl ProtocolClient for NativeClient {
         let missed_event = |watch: &Watch| {
             let changes = shared.oracle.model.changes.get(watch.next_change..)?;
             let missed = changes.iter().find(|rec| watch.matches(rec))?;
-            Some(format!("client {} watches and did not receive {}", self.conn.client_id, abbreviate(missed)))
+            Some(format!("the watch of client {} did not receive {}", self.conn.client_id, abbreviate(missed)))
         };
         self.watches.values().find_map(missed_event)
     }

@@ -215,7 +215,7 @@ impl ModelOracle {
         let elapsed = now.since(since.max(self.epoch_start));
         match elapsed < ttl {
             true => Err(format!(
-                "24: {name} of {} ms ends {} ms after it, or the reign, began",
+                "24: {name} with a TTL of {} ms expired {} ms after its renewal or the start of the epoch",
                 ttl.as_millis(),
                 elapsed.as_millis()
             )),
@@ -234,7 +234,7 @@ impl ModelOracle {
         if command.envelope.rejected_replies > 0 {
             return Ok(()); // Rejected for lack of disk space. Only the session records the request.
         }
-        let (payload_hash, write) = decode_write(command).ok_or("a write in the log that does not parse")?;
+        let (payload_hash, write) = decode_write(command).ok_or("a write in the log is malformed")?;
         let mut results = Vec::with_capacity(write.ops.len());
         for op in &write.ops {
             let result = self.model.apply(op);
@@ -253,7 +253,7 @@ impl ModelOracle {
         let outcomes = self.outcomes.entry(payload_hash).or_default();
         outcomes.push(ExpectedWrite { write, results });
         match outcomes.len() as u64 > self.send_counts.get(&payload_hash).copied().unwrap_or(1) {
-            true => Err(format!("11: a write is in the log twice, of session {session}, request {request}")),
+            true => Err(format!("11: request {request} of session {session} is in the log twice")),
             false => Ok(()),
         }
     }
@@ -276,7 +276,7 @@ impl ModelOracle {
         match holder {
             Some(holder) if holder.key == key || revision < self.model.compacted => Ok(()),
             holder => Err(format!(
-                "29: {} has the lock at revision {revision}, it is {}'s",
+                "29: {} was granted the lock at revision {revision}, but it belongs to {}",
                 key.escape_ascii(),
                 abbreviate(&holder)
             )),
@@ -292,7 +292,7 @@ impl ModelOracle {
         let candidates: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
         let invariant = if candidates.is_empty() { 5 } else { 12 };
         Err(format!(
-            "{invariant}: a write is answered {} at revision {revision}; by the log: {}",
+            "{invariant}: a write returned {} at revision {revision}, but the model has {}",
             abbreviate(actual),
             abbreviate(&candidates)
         ))
@@ -306,7 +306,7 @@ impl ModelOracle {
             return match reply().map(|reply| reply.status) {
                 Some(Status::SessionExpired) if self.has_ended(session) => Ok(None),
                 Some(Status::DiskFull) => Ok(Some(0)),
-                status => Err(format!("5: a write is answered {status:?}, and the log does not have it")),
+                status => Err(format!("5: a write returned {status:?}, but is not in the log")),
             };
         };
         let mut last_revision = 0;
@@ -321,7 +321,7 @@ impl ModelOracle {
             let (actual, actual_revision) = decode::operation(op, &reply)?;
             if !actual.matches(result) || actual_revision != *revision {
                 return Err(format!(
-                    "12: operation {index} is answered {} at revision {actual_revision}; by the log it is {} at {revision}: {}",
+                    "12: operation {index} returned {} at revision {actual_revision}, but the model has {} at {revision}: {}",
                     abbreviate(&actual),
                     abbreviate(result),
                     abbreviate(op)
@@ -342,10 +342,13 @@ impl ModelOracle {
 
     /// Checks the response to a read. Returns its revision and, for a truncated range, the key at which to continue.
     pub fn check_read(&self, query: &Query, body: &[u8]) -> Verdict<(u64, Option<Vec<u8>>)> {
-        let reply = Reply::decode(&mut &body[..]).ok_or("a malformed answer")?;
+        let reply = Reply::decode(&mut &body[..]).ok_or("a malformed response")?;
         let revision = reply.revision;
         if revision > self.model.revision {
-            return Err(format!("12: a read shows revision {revision}, the log has {}", self.model.revision));
+            return Err(format!(
+                "12: a read returned revision {revision}, but the log ends at {}",
+                self.model.revision
+            ));
         }
         let mismatch = |detail: String| Err(format!("12: at revision {revision} {detail}: {}", abbreviate(query)));
         match (query, reply.status) {
@@ -363,7 +366,7 @@ impl ModelOracle {
                 }
                 if actual != expected {
                     return mismatch(format!(
-                        "a range shows {}, and not {}",
+                        "a range returned {} instead of {}",
                         abbreviate(&actual),
                         abbreviate(&expected)
                     ));
@@ -373,7 +376,8 @@ impl ModelOracle {
             (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => Ok((revision, None)),
             (Query::Range(range), Status::FutureRevision) if range.revision > revision => Ok((revision, None)),
             (Query::Lease { lease, keys, .. }, Status::Ok) => {
-                let (header, records) = reply.body.split_first_chunk::<32>().ok_or("a lease without its head")?;
+                let (header, records) =
+                    reply.body.split_first_chunk::<32>().ok_or("a lease response without a header")?;
                 let next = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
                 let records = decode::parse_records(&records[..records.len() - next])?;
                 let all_records = self.model.records_in(&[0], &[0], revision);
@@ -382,7 +386,9 @@ impl ModelOracle {
                     records.iter().all(|rec| attached.next().is_some_and(|attached| rec.key == attached.key));
                 match keys_match && (!keys || next > 0 || attached.next().is_none()) {
                     true => Ok((revision, None)),
-                    false => mismatch(format!("a lease has {} keys that are not its own", records.len())),
+                    false => {
+                        mismatch(format!("a lease lists {} keys, which differ from its attached keys", records.len()))
+                    }
                 }
             }
             // Clients query only leases whose grant was acknowledged, so a missing lease must have ended.
@@ -390,7 +396,7 @@ impl ModelOracle {
                 Ok((revision, None))
             }
             (Query::Leases { .. } | Query::Totals, Status::Ok) => Ok((revision, None)),
-            (_, status) => mismatch(format!("the answer is {status:?}")),
+            (_, status) => mismatch(format!("the status is {status:?}")),
         }
     }
 }

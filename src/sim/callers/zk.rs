@@ -239,12 +239,12 @@ impl ZkClient {
                     }
                 }
                 let outcome = matching.ok_or_else(|| {
-                    format!("5: a write of kind {kind} is answered at zxid {zxid}, and the log does not have it there")
+                    format!("5: a write of kind {kind} returned zxid {zxid}, but is not in the log there")
                 })?;
                 if outcome.reply != reply || zxid <= min_zxid {
                     return Err(format!(
-                        "12: a write of kind {kind} at zxid {zxid} is answered {}; by the log it is {}; {min_zxid} had been \
-                         shown before it was asked",
+                        "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has {}; \
+                         {min_zxid} was seen before it was sent",
                         abbreviate(&reply.escape_ascii().to_string()),
                         abbreviate(&outcome.reply.escape_ascii().to_string())
                     ));
@@ -264,8 +264,8 @@ impl ZkClient {
                 let expected = tree.read(&query, zxid);
                 if expected != reply || zxid < min_zxid {
                     return Err(format!(
-                        "12: operation {code} of {} is answered {} at zxid {zxid}; by the log it is {}; {min_zxid} had been \
-                         shown before it was asked",
+                        "12: operation {code} of {} returned {} at zxid {zxid}, but the model has {}; \
+                         {min_zxid} was seen before it was sent",
                         record.escape_ascii(),
                         abbreviate(&reply.escape_ascii().to_string()),
                         abbreviate(&expected.escape_ascii().to_string())
@@ -356,7 +356,7 @@ impl ZkClient {
             let due_events = if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
             let count = due_events.clone().count();
             if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids())) {
-                undelivered = Some(format!("26: zxid {zxid} is shown, and a watch did not receive {event:?}"));
+                undelivered = Some(format!("26: a response has zxid {zxid}, but a watch has not received {event:?}"));
             }
             cursor.next_event += count;
             count == 0 || *is_persistent
@@ -380,7 +380,7 @@ impl ZkClient {
             .eq(received.iter().map(|(event_type, path)| (*event_type, path)))
         {
             return Err(format!(
-                "26: back with its watches of zxid {last_zxid}, a client is told {}, and should be told {} at {zxid}",
+                "26: a client restored its watches from zxid {last_zxid}, and received {} instead of {} at {zxid}",
                 abbreviate(&received),
                 abbreviate(&expected)
             ));
@@ -468,7 +468,7 @@ impl ProtocolClient for ZkClient {
                 let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
                 let due_events = if *is_persistent { events } else { &events[..events.len().min(1)] };
                 let event = due_events.iter().find(|event| event.is_visible_to(self.ids.ids()))?;
-                Some(format!("ZooKeeper client {} watches and did not receive {event:?}", self.conn.client_id))
+                Some(format!("the watch of ZooKeeper client {} did not receive {event:?}", self.conn.client_id))
             },
         )
     }

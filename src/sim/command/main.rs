@@ -5,6 +5,7 @@ mod threads;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use anyhow::{Result, anyhow};
 use quorate_sim::run::{self, RunResult, Scenario};
 use quorate_sim::stats::Stats;
 
@@ -65,7 +66,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run(args: Args) -> Result<(), String> {
+fn run(args: Args) -> Result<()> {
     retain_freed_memory();
     match args.seed {
         Some(seed) => args.run_one(seed),
@@ -83,7 +84,7 @@ fn retain_freed_memory() {
 }
 
 impl Args {
-    fn run_one(&self, seed: u64) -> Result<(), String> {
+    fn run_one(&self, seed: u64) -> Result<()> {
         let run = run::run(self.scenario(), seed, self.trace);
         println!("seed {seed}: trace {:016x}, {}", run.hash, run.summary);
         exit_result(u64::from(report_failure(self.scenario(), seed, &Ok(run))))
@@ -102,7 +103,7 @@ impl Args {
         flags.into_iter().find_map(|(is_set, scenario)| is_set.then_some(scenario)).unwrap_or_default()
     }
 
-    fn sweep(&self) -> Result<(), String> {
+    fn sweep(&self) -> Result<()> {
         let scenario = self.scenario();
         let started = Instant::now();
         let seeds = self.first..self.first + self.seeds;
@@ -131,11 +132,11 @@ impl Args {
     }
 }
 
-fn exit_result(failures: u64) -> Result<(), String> {
+fn exit_result(failures: u64) -> Result<()> {
     match failures {
         0 => Ok(()),
-        1 => Err("a check failed; replay the seed with --seed and --trace".into()),
-        _ => Err("several checks failed; replay a seed with --seed and --trace".into()),
+        1 => Err(anyhow!("a check failed; replay the seed with --seed and --trace")),
+        _ => Err(anyhow!("several checks failed; replay a seed with --seed and --trace")),
     }
 }
 

@@ -26,7 +26,7 @@ impl BlockingDisk for VirtualDisk {
     }
 
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
-        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not on a page");
+        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not aligned to a page");
         if !self.crashed && self.tick_crash_countdown() {
             self.persist_at_crash(file, offset, block);
         }

@@ -48,7 +48,7 @@ fn a_crash_tears_writes_only_at_sector_boundaries() {
         kinds[kind] = true;
         assert!(image[..PAGE].iter().chain(&image[2 * PAGE..]).all(|&b| b == 0));
     }
-    assert_eq!(kinds, [true; 3], "whole, vanished and torn all happen");
+    assert_eq!(kinds, [true; 3], "complete, lost and torn writes must all occur");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn later_writes_overtake_a_held_write() {
     disk.options.delay_writes_until = Some(until);
     (0..20).for_each(|token| Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1)));
     let delayed_count = disk.outbox.iter().filter(|(completes_at, _)| *completes_at == until).count();
-    assert!((1..20).contains(&delayed_count), "some are, some are not: {delayed_count}");
+    assert!((1..20).contains(&delayed_count), "only some writes must be delayed: {delayed_count}");
     disk.outbox.clear();
     Disk::write(&mut disk, 20, File::Superblock, 0, page(2));
     assert!(

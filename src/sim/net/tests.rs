@@ -166,7 +166,7 @@ fn datagrams_can_be_reordered_duplicated_or_lost() {
         received.collect::<Vec<u8>>()
     };
     let mut received = send(&mut net);
-    assert!(!received.is_sorted(), "none overtakes another: {received:?}");
+    assert!(!received.is_sorted(), "the bytes must arrive in order: {received:?}");
     received.sort_unstable();
     assert!(received.iter().copied().eq(0..100), "{received:?}");
     net.options.loss_rate = 0.2;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, bail};
 use quorate_base::{Epoch, Incarnation, Index, Member, MemberId, NodeId, Role};
 use quorate_replica::{LastEntry, Replica};
 
@@ -23,16 +24,16 @@ pub struct Ballots {
 
 impl Oracles {
     /// Invariant 6: a node's promised epoch and boot count never decrease.
-    pub(super) fn check_promise(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<(), String> {
+    pub(super) fn check_promise(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let view = self.views.entry(node_id).or_default();
         if replica.promised() < own_disk.durability.promised {
             let (promised, durable_promise) = (replica.promised(), own_disk.durability.promised);
-            return Err(format!("6: node {node_id} has promised {promised}, its disk has said {durable_promise}"));
+            bail!("6: node {node_id} has promised {promised}, but had durably promised {durable_promise}");
         }
         let boot = replica.boot().0;
         if view.just_started && boot <= view.boot {
-            return Err(format!("6: node {node_id} opened life {boot} after life {}", view.boot));
+            bail!("6: node {node_id} started with boot count {boot} after {}", view.boot);
         }
         view.boot = boot;
         view.promised = replica.promised();
@@ -62,18 +63,16 @@ impl Oracles {
     /// Invariant 5: a candidate reports its last entry correctly. Invariant 6: a node votes once per epoch, and only if a
     /// configuration lists its incarnation. Invariant 4: a node never votes for a candidate whose log is behind its own durable
     /// log. A leader therefore holds every batch that a majority holds.
-    pub(super) fn check_votes(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<(), String> {
+    pub(super) fn check_votes(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let (node_id, log, promised) = (replica.node_id(), replica.log(), replica.promised());
         if let Some((epoch, first, second)) = own_disk.durability.double_vote {
-            return Err(format!("6: node {node_id} voted for {first} and for {second} in epoch {epoch}"));
+            bail!("6: node {node_id} voted for {first} and for {second} in epoch {epoch}");
         }
         let last = log.last_index();
         let actual_last_entry = LastEntry { epoch: log.epoch(last).unwrap_or_default(), index: last };
         if replica.is_campaigning() && log.first_unknown().is_none() && replica.last_entry() != actual_last_entry {
             let claimed = replica.last_entry();
-            return Err(format!(
-                "5: node {node_id} asks for votes with {claimed:?}, its log says {actual_last_entry:?}"
-            ));
+            bail!("5: node {node_id} requests votes with {claimed:?}, but its log ends with {actual_last_entry:?}");
         }
         if self.views[&node_id].just_started {
             // Forget candidacies that were not durable before the restart. No other node has seen them.
@@ -96,19 +95,19 @@ impl Oracles {
         };
         let is_unbound_learner = replica.config().members().iter().any(is_unbound_learner);
         if !known_members.contains(&replica.member_id()) && !unbound_nodes.contains(&node_id) && !is_unbound_learner {
-            return Err(format!(
+            bail!(
                 "6: node {} votes in epoch {epoch}, and no configuration names it: an earlier disk with its id may \
                  have voted, too",
                 replica.member_id()
-            ));
+            );
         }
         let candidacy = self.ballots.candidacies.get(&(epoch, candidate.id));
         if let Some(&last_entry) = candidacy.filter(|last_entry| **last_entry < view.highest_durable) {
             let highest_durable = view.highest_durable;
-            return Err(format!(
+            bail!(
                 "4: node {node_id} votes for {} in epoch {epoch}: {last_entry:?} against {highest_durable:?}",
                 candidate.id
-            ));
+            );
         }
         Ok(())
     }
@@ -118,7 +117,7 @@ impl Oracles {
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         // Include a leader that was elected and deposed in one turn, because its first batch may be committed later.
         let (node_id, epoch) = (replica.node_id(), replica.stats.last_led_epoch);
         if epoch == Epoch(0) {
@@ -126,7 +125,7 @@ impl Oracles {
         }
         match self.ballots.leaders.get(&epoch) {
             Some(&other) if other != node_id => {
-                return Err(format!("1: nodes {other} and {node_id} both lead epoch {epoch}"));
+                bail!("1: nodes {other} and {node_id} both lead epoch {epoch}");
             }
             Some(_) => {}
             None => {
@@ -138,7 +137,7 @@ impl Oracles {
                 };
                 let count = config.voters().filter(has_promised).count();
                 if count < config.majority() {
-                    return Err(format!("1: node {node_id} leads epoch {epoch} by {count} durable promises"));
+                    bail!("1: node {node_id} leads epoch {epoch} with only {count} durable promises");
                 }
                 self.ballots.leaders.insert(epoch, node_id);
             }
@@ -152,7 +151,7 @@ impl Oracles {
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let (node_id, epoch, log) = (replica.node_id(), replica.promised(), replica.log());
         for (member_id, match_index) in replica.match_indexes() {
             let view = self.views.get_mut(&node_id).expect("checked before");
@@ -165,20 +164,20 @@ impl Oracles {
                 record.any_for_incarnation(member_id.incarnation, &predicate)
             };
             if !any_record(&|record| record.promised >= epoch) {
-                return Err(format!(
+                bail!(
                     "4: node {node_id} leads epoch {epoch} and counts batch {match_index} of node {}, whose disk has not promised \
                      that epoch",
                     member_id.id
-                ));
+                );
             }
             let base = self.views.get(&member_id.id).map_or(Index(0), |view| view.base);
             let base = base.max(self.bases.get(&member_id.id).copied().unwrap_or_default());
             let Some(chain) = log.chain(match_index).filter(|_| match_index > base) else { continue };
             if !any_record(&|record| record.has_batch(match_index, chain)) {
-                return Err(format!(
-                    "7: node {node_id} counts batch {match_index} of node {}, whose disk has not got it",
+                bail!(
+                    "7: node {node_id} counts batch {match_index} of node {}, which is not durable there",
                     member_id.id
-                ));
+                );
             }
         }
         Ok(())
@@ -186,7 +185,7 @@ impl Oracles {
 
     /// Invariant 19: a node keeps reporting every batch that was once durable on its disk, unless a leader truncated the batch or
     /// the voters agreed to replace it. A damaged batch is never treated as absent, even if it was not committed.
-    pub(super) fn check_last_entry(&mut self, replica: &Replica) -> Result<(), String> {
+    pub(super) fn check_last_entry(&mut self, replica: &Replica) -> Result<()> {
         let (node_id, log) = (replica.node_id(), replica.log());
         let view = self.views.get_mut(&node_id).expect("checked before");
         let stats = &replica.stats;
@@ -196,7 +195,7 @@ impl Oracles {
         }
         let (claimed, highest_durable) = (replica.last_entry(), view.highest_durable);
         if claimed < highest_durable && !replica.is_replacing_log() {
-            return Err(format!("19: node {node_id} claims {claimed:?}, its disk has held {highest_durable:?}"));
+            bail!("19: node {node_id} reports {claimed:?}, but its disk has held {highest_durable:?}");
         }
         if let Some(last_epoch) = log.epoch(replica.durable()) {
             view.highest_durable = highest_durable.max(LastEntry { epoch: last_epoch, index: replica.durable() });

@@ -3,6 +3,7 @@
 
 use std::ops::Bound;
 
+use anyhow::{Result, anyhow, bail};
 use quorate_base::checksum::hash64;
 use quorate_base::ports::{File, PageReader};
 use quorate_journal::pages::{Root, locate};
@@ -22,14 +23,14 @@ pub fn decode_root(image: &[u8]) -> Option<Root> {
 }
 
 impl Oracles {
-    pub fn check_checkpoints(&mut self, core: &CoreStages, disk: &VirtualDisk) -> Result<(), String> {
+    pub fn check_checkpoints(&mut self, core: &CoreStages, disk: &VirtualDisk) -> Result<()> {
         let (replica, volume) = (core.order.replica(), core.order.volume());
         let (node_id, counters) = (replica.node_id(), &volume.checkpoints);
         if counters.prefetch_misses.read() > 0 {
-            return Err(format!("41: node {node_id} applies a command whose leaves it has not requested"));
+            bail!("41: node {node_id} applies a command whose leaves it has not requested");
         }
         if counters.failed_deltas.read() > 0 {
-            return Err(format!("42: node {node_id} has received a difference that does not yield the giver's state"));
+            bail!("42: node {node_id} received a delta that does not reproduce the sender's state");
         }
         let (registers, view) = (core.apply.machine().registers().table(), self.read_views.entry(node_id).or_default());
         if view.is_none() && registers.evicted_count() > 0 {
@@ -46,7 +47,7 @@ impl Oracles {
             view.ascend(Bound::Unbounded)
                 .for_each(|(key, value)| _ = copy.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value));
             if copy.digest() != view.digest() {
-                return Err(format!("43: a picture of node {node_id} has changed since it was taken"));
+                bail!("43: a read view of node {node_id} has changed since it was created");
             }
         }
         // Skip an index that has two files, because one may be a damaged root that the other replaces. Also skip corrupted files,
@@ -65,15 +66,16 @@ impl Oracles {
                 extents.get(&locate(slot, root.extent_bytes)).is_none_or(|bytes| hash64(bytes) != checksum)
             };
             if let Some(extent) = root.extents.iter().find(|extent| is_lost(extent.slot, extent.checksum)) {
-                return Err(format!(
-                    "40: node {node_id} counts its checkpoint at {}, and place {} lacks its strip",
-                    root.index, extent.slot
-                ));
+                bail!(
+                    "40: node {node_id} counts its checkpoint at {}, but slot {} lacks its extent",
+                    root.index,
+                    extent.slot
+                );
             }
         }
         let Some(root) = root_at(newest.index) else { return Ok(()) };
         let loaded = checkpoints::load(newest, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
-        let mut machine = loaded.map_err(|error| format!("39: node {node_id}: {error}"))?;
+        let mut machine = loaded.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest.index, machine.digest())
     }
 }

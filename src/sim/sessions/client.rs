@@ -158,7 +158,7 @@ impl Client {
             Some(previous) if mzxid < previous + i64::from(is_write) => {
                 let action = if is_write { "written at" } else { "read at" };
                 Err(format!(
-                    "13: client {}: {path} was {action} {mzxid}, and shown at {previous} before that",
+                    "13: client {}: {path} was {action} {mzxid}, but the client had seen it at {previous}",
                     self.index
                 ))
             }
@@ -293,16 +293,16 @@ impl Client {
         if let Some(watch) = self.persistent_watches.get_mut(&path).filter(|_| zxid != -1) {
             if zxid <= watch.last_event_zxid {
                 return Err(format!(
-                    "26: client {index}: an event of {path} at {zxid}, behind one at {}",
+                    "26: client {index}: an event of {path} at {zxid} follows one at {}",
                     watch.last_event_zxid
                 ));
             }
             (watch.last_event_zxid, watch.events) = (zxid, watch.events + 1);
         }
         match self.watches.remove(&path) {
-            Some(watch_zxid) if zxid != -1 && zxid <= watch_zxid => {
-                Err(format!("26: client {index}: an event of {path} at {zxid}, seen at {watch_zxid} already"))
-            }
+            Some(watch_zxid) if zxid != -1 && zxid <= watch_zxid => Err(format!(
+                "26: client {index}: an event of {path} at {zxid} is not newer than the watch at {watch_zxid}"
+            )),
             None if !is_persistent => Err(format!("26: client {index}: an event of {path} that it does not watch")),
             _ => Ok(()),
         }
@@ -321,11 +321,14 @@ impl Client {
                 self.on_data(path, watch, &stat)?;
             }
             Request::GetEphemeral(path) if err != code::OK => {
-                return Err(format!("23: client {}: its session lives, its {path} answers {err}", self.index));
+                return Err(format!(
+                    "23: client {}: the session is live, but a read of its ephemeral {path} returned {err}",
+                    self.index
+                ));
             }
             Request::Sync(acked_zxid) if zxid < acked_zxid => {
                 return Err(format!(
-                    "12: client {}: a sync shows zxid {zxid}, and {acked_zxid} had been answered before it was asked",
+                    "12: client {}: a sync returned zxid {zxid}, but {acked_zxid} was acknowledged before it was sent",
                     self.index
                 ));
             }
@@ -335,7 +338,7 @@ impl Client {
                 self.check_mzxid(&path, mzxid, true)?;
                 if self.watches.get(&path).is_some_and(|&watch_zxid| mzxid > watch_zxid) {
                     return Err(format!(
-                        "26: client {}: its own write of {path} is answered before its event",
+                        "26: client {}: the response to its write of {path} arrived before the event",
                         self.index
                     ));
                 }
@@ -367,8 +370,7 @@ impl Client {
                 && stat.version - version != events
             {
                 return Err(format!(
-                    "26: client {index}: {path} went from version {version} to {}, with {events} events to a watch that \
-                     stays",
+                    "26: client {index}: {path} went from version {version} to {}, with {events} events to a persistent watch",
                     stat.version
                 ));
             }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 
 use crate::faults::{Fault, SwarmConfig};
@@ -68,7 +69,7 @@ pub struct SessionOracle {
 impl SessionOracle {
     pub fn new(timeout: Nanos, swarm: &SwarmConfig) -> SessionOracle {
         let has_fault = |kind| swarm.enabled_faults.contains(&kind);
-        let (has_drift, has_loss) = (has_fault(Fault::Drift), swarm.net_options.loss_rate > 0.0);
+        let (has_drift, has_loss) = (has_fault(Fault::ClockDrift), swarm.net_options.loss_rate > 0.0);
         let min_timeout = if has_drift { timeout.0 / 10 * 9 } else { timeout.0 };
         SessionOracle {
             timeout,
@@ -148,7 +149,7 @@ impl SessionOracle {
         stable_since: Option<Nanos>,
         oracles: &Oracles,
         net: &VirtualNet,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let Some(process) = &machine.process else { return Ok(()) };
         let (replica, apply) = (process.core.order.replica(), &process.core.apply);
         if replica.is_leader() {
@@ -159,7 +160,7 @@ impl SessionOracle {
         }
         let tree = apply.machine().tree();
         if tree.zxid() > self.zxid {
-            tree.check_invariants().map_err(|error| format!("23: node {}: {error}", machine.id))?;
+            tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", machine.id))?;
             let (from, up_to) = (self.index.next(), apply.applied().next());
             (self.zxid, self.index) = (tree.zxid(), apply.applied());
             let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
@@ -197,20 +198,20 @@ impl SessionOracle {
         epochs: Vec<Epoch>,
         now: Nanos,
         net: &VirtualNet,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let leaderships: Option<Vec<(NodeId, Nanos)>> =
             epochs.iter().map(|epoch| self.leaderships.get(epoch).copied()).collect();
         let early_error = |event: &str, since: Nanos| {
             let (elapsed, timeout_ms) = (now.since(since).as_millis(), self.timeout.as_millis());
-            Err(format!("24: session {id:x} of {timeout_ms} ms ends {elapsed} ms after {event}"))
+            Err(anyhow!("24: session {id:x} with a timeout of {timeout_ms} ms expired {elapsed} ms after {event}"))
         };
         if let Some((leader, since)) = leaderships.into_iter().flatten().min_by_key(|leadership| leadership.1)
             && now.since(since) < self.min_timeout
         {
-            return early_error(&format!("the reign of node {leader} began"), since);
+            return early_error(&format!("node {leader} became the leader"), since);
         }
         if now.since(entry.handshake_at) < self.min_timeout {
-            return early_error("its handshake set out", entry.handshake_at);
+            return early_error("its handshake was sent", entry.handshake_at);
         }
         let was_delivered = |heartbeat: &&Heartbeat| {
             let elapsed = now.since(heartbeat.time);
@@ -221,7 +222,10 @@ impl SessionOracle {
         };
         match entry.heartbeats.iter().rev().find(was_delivered) {
             Some(heartbeat) => early_error(
-                &format!("node {} heard it, which reached leader {}", heartbeat.node, heartbeat.leader),
+                &format!(
+                    "its heartbeat at node {}, which was connected to leader {}",
+                    heartbeat.node, heartbeat.leader
+                ),
                 heartbeat.time,
             ),
             None => Ok(()),
@@ -229,15 +233,16 @@ impl SessionOracle {
     }
 
     /// Invariant 24: without faults, no session outlives its timeout by much.
-    fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<(), String> {
+    fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<()> {
         let Some(&(leader, since)) = self.leaderships.get(&epoch) else { return Ok(()) };
         let earliest = since.max(stable_since).max(self.log_full_at);
         let is_overdue =
             |entry: &SessionRecord| now > entry.last_contact.max(earliest).plus(self.timeout).plus(EXPIRY_TOLERANCE);
         match self.sessions.iter().find(|(_, entry)| entry.confirmed && is_overdue(entry)) {
             None => Ok(()),
-            Some((id, entry)) => Err(format!(
-                "24: session {id:x} of {} ms lives {} ms after its last heartbeat, {} ms into the epoch of node {leader}",
+            Some((id, entry)) => Err(anyhow!(
+                "24: session {id:x} with a timeout of {} ms still exists {} ms after its last heartbeat, \
+                 {} ms into the epoch of node {leader}",
                 self.timeout.as_millis(),
                 now.since(entry.last_contact).as_millis(),
                 now.since(since).as_millis()
@@ -270,13 +275,13 @@ impl SessionOracle {
     }
 
     /// Invariant 25: a node that has had time to notice that it cannot reach a majority sends nothing to clients.
-    pub fn check_silent_if_isolated(&self, machine: &Machine, now: Nanos) -> Result<(), String> {
+    pub fn check_silent_if_isolated(&self, machine: &Machine, now: Nanos) -> Result<()> {
         let Some(&since) = self.isolated_since.get(&machine.id) else { return Ok(()) };
         let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
         let elapsed = now.since(since.max(machine.paused_until));
         match machine.slowdown == 1 && now.since(since) > detection_delay && elapsed > RESUME_GRACE {
-            true => Err(format!(
-                "25: node {} is cut off for {} ms and speaks to clients",
+            true => Err(anyhow!(
+                "25: node {} has been partitioned for {} ms, but still responds to clients",
                 machine.id,
                 now.since(since).as_millis()
             )),

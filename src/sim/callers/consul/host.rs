@@ -213,11 +213,11 @@ impl ProtocolClient for ServiceHost {
                 (PendingRequest::Deregister, 200 | 404)
                 | (PendingRequest::Refresh(..) | PendingRequest::Deregister, 500) => {}
                 (PendingRequest::Refresh(id, _), 404) => {
-                    return Err(format!("5: service {id} was registered, and is gone ({})", response.text()));
+                    return Err(format!("5: the registration of service {id} is lost ({})", response.text()));
                 }
                 (_, status) => {
                     let text = response.text();
-                    return Err(format!("12: host {} is answered with status {status}: {text}", self.conn.client_id));
+                    return Err(format!("12: host {} received status {status}: {text}", self.conn.client_id));
                 }
             }
         }

@@ -129,10 +129,10 @@ impl CatalogOracle {
     pub fn observe(&mut self, query_id: usize, index: u64, content_hash: u128, min_index: u64) -> Verdict {
         let name = QUERIES[query_id].0;
         if index < min_index {
-            return Err(format!("28: {name} is shown at index {index}, {min_index} was seen before"));
+            return Err(format!("28: {name} returned index {index}, but a client had seen {min_index}"));
         }
         if *self.response_hashes.entry((query_id, index)).or_insert(content_hash) != content_hash {
-            return Err(format!("28: {name} has two contents at index {index}"));
+            return Err(format!("28: {name} has two different results at index {index}"));
         }
         let max_index = self.max_index.entry(query_id).or_default();
         *max_index = index.max(*max_index);
@@ -197,7 +197,7 @@ impl CatalogOracle {
         let locks = state.entries(b"", b"").filter_map(|(key, entry)| Some((key, entry.session?)));
         match locks.into_iter().find(|(_, holder)| state.session(holder).is_none()) {
             Some((key, holder)) => {
-                Err(format!("23: {} is held by session {}, which is over", key.escape_ascii(), format_uuid(&holder)))
+                Err(format!("23: {} is held by session {}, which has ended", key.escape_ascii(), format_uuid(&holder)))
             }
             None => Ok(()),
         }
@@ -248,7 +248,7 @@ impl CatalogOracle {
                 ttl_state.map(|ttl_state| ttl_state.renewed_at).or(self.first_seen.get(id).copied()).unwrap_or(now);
             match now > renewed_at.max(not_before).plus(ttl).plus(DELAY_MAX) {
                 true => Err(format!(
-                    "24: {name} {id} of {} ms lives {} ms after its last renewal",
+                    "24: {name} {id} with a TTL of {} ms still exists {} ms after its last renewal",
                     ttl.as_millis(),
                     now.since(renewed_at).as_millis()
                 )),
@@ -284,7 +284,7 @@ impl CatalogOracle {
             let stale_since = *blocked.stale_since.get_or_insert(now);
             if blocked.sent_at > stable_since && now > stale_since.plus(DELAY_MAX) {
                 return Err(format!(
-                    "28: watcher {entry} waits for news of {name} since index {}, and sleeps past {index}",
+                    "28: watcher {entry} blocks on {name} at index {}, and missed the change at {index}",
                     blocked.seen_index
                 ));
             }
@@ -327,7 +327,7 @@ impl CatalogOracle {
             if (check.status == CRITICAL) != is_closed && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX) {
                 let elapsed_ms = now.since(toggled_at).as_millis();
                 return Err(format!(
-                    "O: check {} is {}, and its port has been shut ({is_closed}) for {elapsed_ms} ms",
+                    "O: check {} is {}, but its port has had closed={is_closed} for {elapsed_ms} ms",
                     check.id, check.status
                 ));
             }
@@ -339,14 +339,14 @@ impl CatalogOracle {
     pub fn busy_reason(&self) -> Option<String> {
         let sessions = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
         let checks = self.live_ttl_checks().len();
-        (sessions + checks > 0).then(|| format!("{sessions} sessions and {checks} checks are still to run out"))
+        (sessions + checks > 0).then(|| format!("{sessions} sessions and {checks} checks have yet to expire"))
     }
 }
 
 fn check_expiry(name: &str, ttl_state: &TtlState, now: Nanos) -> Verdict {
     match ttl_state.must_be_alive(now) {
         true => Err(format!(
-            "24: {name} of {} ms ends {} ms after its last renewal, {} ms before its time",
+            "24: {name} with a TTL of {} ms expired {} ms after its last renewal, {} ms early",
             ttl_state.ttl.as_millis(),
             now.since(ttl_state.renewed_at).as_millis(),
             ttl_state.earliest_expiry.since(now).as_millis()

@@ -127,7 +127,7 @@ impl ProtocolClient for Watcher {
                 200 => {
                     catalog_oracle.observe(self.query_id, response.index, hash128(&response.body), pending.min_index)
                 }
-                status => Err(format!("28: a query is answered with status {status}: {}", response.text())),
+                status => Err(format!("28: a blocking query returned status {status}: {}", response.text())),
             };
             verdict.map_err(|error| format!("{error} (watcher {})", self.conn.client_id))?;
             self.seen_index = response.index;

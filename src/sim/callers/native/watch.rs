@@ -23,7 +23,7 @@ impl Watch {
                     let previous = model.get_at(record.key, group.revision - 1);
                     if previous.is_none_or(|previous| **previous != to_model_record(record)) {
                         return Err(format!(
-                            "26: an event says that {} was there, it was {}",
+                            "26: an event has the previous value {} instead of {}",
                             abbreviate(&record),
                             abbreviate(&previous)
                         ));
@@ -57,9 +57,10 @@ impl Watch {
             shared.stats.compacted += 1;
             return match revision.max(self.query.revision) < oracle.model.compacted {
                 true => Ok(()),
-                false => {
-                    Err(format!("26: a watch from {revision} on is refused, {} is compacted", oracle.model.compacted))
-                }
+                false => Err(format!(
+                    "26: a watch from revision {revision} was rejected, but the compacted revision is {}",
+                    oracle.model.compacted
+                )),
             };
         }
         if code != 0 {
