@@ -397,7 +397,7 @@ impl World {
         if next == script_step {
             return next == ScriptStep::Finished;
         }
-        self.log(|| format!("guests: {next:?}"));
+        self.log(|| format!("session script:  {next:?}"));
         let pool = self.session_clients.as_mut().expect("seen above");
         (pool.script_step, pool.step_started_at) = (next, now);
         if next == ScriptStep::TransferringBack {

@@ -317,14 +317,14 @@ impl EtcdClient {
                 shared.oracle.check_etcd_write(payload_hash, revision, &response)?;
                 if revision < *min_revision {
                     return Err(format!(
-                        "12: a write is answered at revision {revision}, {min_revision} had been shown before"
+                        "12: a write returned revision {revision}, but {min_revision} was seen before"
                     ));
                 }
                 return self.observe_revision(revision, shared);
             }
             Some(PendingCall::Lease { payload_hash, granted }) => {
                 if !shared.oracle.has_applied(*payload_hash) {
-                    return Err("5: a lease is granted or revoked, and the log does not have it".into());
+                    return Err("5: an acknowledged grant or revocation is not in the log".into());
                 }
                 if let Some(lease) = *granted {
                     self.leases.push(lease);
@@ -369,7 +369,7 @@ impl EtcdClient {
                 let response = codec::range_result(response);
                 if response != expected || revision < min_revision {
                     return Err(format!(
-                        "12: a range shows {} at revision {revision}, and not {}; {min_revision} had been shown before: {}",
+                        "12: a range returned {} at revision {revision} instead of {}; {min_revision} was seen before: {}",
                         abbreviate(&response),
                         abbreviate(&expected),
                         abbreviate(&range)
@@ -409,14 +409,14 @@ impl EtcdClient {
         }
         match ttl {
             0 if shared.oracle.model.leases.contains_key(&lease) => {
-                Err(format!("24: lease {lease} is said to be gone, and it lives"))
+                Err(format!("24: lease {lease} is reported as expired, but still exists"))
             }
             0 => {
                 self.leases.retain(|id| *id != lease);
                 Ok(header_revision(message))
             }
             _ if shared.oracle.renewals(lease) <= renewals_before => {
-                Err(format!("24: lease {lease} is said to be renewed, and the log does not have it"))
+                Err(format!("24: lease {lease} was renewed, but the renewal is not in the log"))
             }
             _ => {
                 shared.stats.renewals += 1;

@@ -119,7 +119,7 @@ impl Watch {
                 && !(prev_kv.is_none() && received.mod_revision <= model.compacted + 1)
             {
                 return Err(format!(
-                    "30: an event says that {} was there, it was {}",
+                    "30: an event has the previous value {} instead of {}",
                     abbreviate(&prev_kv),
                     abbreviate(&expected_prev)
                 ));
