@@ -130,3 +130,14 @@ fn each_edit_of_a_planted_bug_matches_once() {
     assert!(!names.is_empty(), "tests/planted lists no bugs");
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
+
+/// The profile `dist` inherits the exceptions of `dev`. One that it does not undo would slow down the released binary.
+#[test]
+fn dist_optimises_every_crate_fully() {
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+    let exceptions = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
+    for (name, in_dev) in exceptions("dev") {
+        let settings = exceptions("dist").get(name).unwrap_or(in_dev);
+        assert_eq!(settings["opt-level"].as_integer(), Some(3), "add {name} to [profile.dist.package]");
+    }
+}
