@@ -82,7 +82,7 @@ pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot,
     let mut snapshot = AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
     if let Some(mut roles) = database.bucket(records::AUTH_ROLES)? {
         while let Some(role) = roles.next_record(Role::from_entry)? {
-            snapshot.roles.push((role.name, role.permissions.into_iter().map(to_realm_permission).collect()));
+            snapshot.roles.push((role.name, role.permissions.into_iter().filter_map(to_realm_permission).collect()));
         }
     }
     if let Some(mut users) = database.bucket(records::AUTH_USERS)? {

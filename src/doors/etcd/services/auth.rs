@@ -33,10 +33,10 @@ pub(super) fn resolve_token_op(token: &[u8]) -> AuthOp {
     AuthOp::ResolveToken { token: token[..token.len().min(TOKEN_MAX)].to_vec() }
 }
 
-/// Converts a permission for the realm. An unknown type counts as read and write.
-pub fn to_realm_permission(permission: etcd::Permission) -> Permission {
-    let kind = PermissionType::try_from(permission.perm_type).unwrap_or(PermissionType::ReadWrite);
-    Permission { key: permission.key, end: permission.range_end, kind: kind as u8 }
+/// Converts a permission for the realm. Returns `None` for an unknown type, which grants nothing.
+pub fn to_realm_permission(permission: etcd::Permission) -> Option<Permission> {
+    let kind = PermissionType::try_from(permission.perm_type).ok()?;
+    Some(Permission { key: permission.key, end: permission.range_end, kind: kind as u8 })
 }
 
 /// The user name and password in a request to log in, add a user or change a password. These requests all begin with the same two
@@ -84,7 +84,7 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Result<Option<A
         Method::RoleDelete => AuthOp::RoleDelete { name: role()? },
         Method::RoleGrantPermission => {
             let AuthRoleGrantPermissionRequest { name, perm } = decode(message)?;
-            AuthOp::RoleGrant { name: name.into(), permission: perm.map(to_realm_permission) }
+            AuthOp::RoleGrant { name: name.into(), permission: perm.and_then(to_realm_permission) }
         }
         Method::RoleRevokePermission => {
             let AuthRoleRevokePermissionRequest { role, key, range_end } = decode(message)?;

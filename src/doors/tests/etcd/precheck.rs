@@ -114,6 +114,17 @@ fn an_empty_hash_does_not_replace_the_password() {
     assert!(world.password_worker.has_tasks());
 }
 
+/// Regression: a permission of an unknown type granted reads and writes.
+#[test]
+fn a_permission_of_an_unknown_type_is_rejected() {
+    let (mut world, mut root, _) = world_with_users();
+    let mut grant = |permission_type: u8| {
+        let request = encode_pair(b"writer", &[0x08, permission_type, 0x12, 1, b'z']);
+        root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &request).1
+    };
+    assert_eq!((grant(2), grant(3)), (0, 3), "OK, then INVALID_ARGUMENT");
+}
+
 #[test]
 fn only_the_right_password_and_its_token_reach_the_log() {
     let (mut world, mut root, _) = world_with_users();
