@@ -277,9 +277,9 @@ impl Apply {
                 self.serve_linearizable_reads();
             }
             self.account_read_work();
-            self.publish_auth_state();
             timer_at = self.propose_timer_commands();
         }
+        self.publish_auth_state();
         self.freeze_for_backups();
         // Queued commands count as a backlog only if they made progress. Otherwise they are blocked on something outside this
         // stage.

@@ -34,6 +34,11 @@ pub struct LiveStatus {
 }
 
 impl LiveStatus {
+    /// Makes the doors check each write before it is logged, because the node has not recovered its users and roles yet.
+    pub fn assume_authentication(&self) {
+        self.auth_revision.set(u64::MAX);
+    }
+
     /// Publishes which access control is in use. It writes only changes, because the doors read these values for every request.
     pub fn publish_access_control(&self, machine: &Machine) {
         let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };

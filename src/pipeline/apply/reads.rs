@@ -75,7 +75,11 @@ impl Apply {
 
     /// Reports to the doors which access control is in use.
     pub(super) fn publish_auth_state(&self) {
-        self.cluster_view.live.publish_access_control(&self.machine);
+        if self.stateless || !self.can_serve_local_reads() {
+            self.cluster_view.live.assume_authentication();
+        } else {
+            self.cluster_view.live.publish_access_control(&self.machine);
+        }
     }
 
     /// Lets this stage skip the reads of closed connections. There is one entry for each edge.

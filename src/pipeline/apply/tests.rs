@@ -491,3 +491,15 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
     let Some(EdgeOut::Revoked(revoked)) = harness.edge.1.try_recv() else { panic!("nothing is revoked") };
     assert!(revoked.contains(&old) && !revoked.contains(&new));
 }
+
+/// Regression: a restarted node logged the writes of anonymous clients until it had recovered its users.
+#[test]
+fn authentication_counts_as_enabled_until_the_state_is_recovered() {
+    let mut harness = Harness::new();
+    harness.apply.set_min_read_index(Index(1));
+    harness.apply.turn(Nanos(0));
+    assert!(harness.apply.cluster_view.is_auth_enabled());
+    harness.put(0..1);
+    harness.apply.turn(Nanos(0));
+    assert!(!harness.apply.cluster_view.is_auth_enabled());
+}
