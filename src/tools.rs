@@ -21,6 +21,7 @@ mod nodes;
 mod private_file;
 mod serve;
 mod snapshot;
+mod snapshot_chunks;
 mod status;
 mod table;
 mod top;

@@ -24,6 +24,7 @@ pub mod checkpoints;
 pub mod deferred_reads;
 pub mod edge;
 pub mod layout;
+pub mod loop_stages;
 pub mod message;
 pub mod node;
 pub mod order;

@@ -1,21 +1,16 @@
 //! Runs the stages that share a loop.
 //!
-//! [`Stages`] borrows the stages and runs one round. The server and the simulator both use it. [`LoopStages`] owns the stages of
-//! one thread of the server, and adds the shutdown.
-
-use std::sync::Arc;
+//! [`Stages`] borrows the stages and runs one round. The server and the simulator both use it.
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
-use quorate_doors::{NodeState, Servers};
 
 use crate::apply::Apply;
 use crate::edge::Edge;
-use crate::layout::{Endpoint, LoopSpec, Stage};
-use crate::node::CoreStages;
+use crate::layout::Stage;
 use crate::order::Order;
 use crate::peer::Peers;
-use crate::stage_group::{Ports, StageGroup};
+use crate::stage_group::Ports;
 use crate::store::Store;
 
 /// The result of each stage's last turn. A stage without new input is skipped until its deadline. An empty turn costs
@@ -169,143 +164,5 @@ impl Stages<'_> {
             || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
             || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
         pending && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
-    }
-}
-
-/// How long a loop that is stopping waits for work in progress.
-const STOP_TIMEOUT: Nanos = Nanos(1_000_000_000);
-
-/// The stages that run in one event loop. They reach the stages of other loops through channels, which wake the receiving loop.
-#[derive(Default)]
-pub struct LoopStages {
-    edge: Option<Edge>,
-    order: Option<Order>,
-    store: Option<Store>,
-    peers: Option<Peers>,
-    apply: Option<Apply>,
-    last_turns: LastTurns,
-    /// Set only in the apply stage's loop, which publishes the state and the cluster view to the doors.
-    doors: Option<Arc<Servers>>,
-    /// The deadline of a shutdown in progress.
-    stop_deadline: Option<Nanos>,
-    done: bool,
-    /// The commit index, last index, applied index and edge activity at the last call of `is_quiet`.
-    progress: [u64; 4],
-}
-
-impl LoopStages {
-    /// Moves each stage to the loop that the layout has chosen for it. Returns one entry for each of `loops`.
-    pub fn distribute(loops: &[LoopSpec], core: CoreStages, edges: Vec<Edge>, doors: Arc<Servers>) -> Vec<LoopStages> {
-        let mut groups: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
-        for (edge_id, edge) in edges.into_iter().enumerate() {
-            groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);
-        }
-        let loop_index = |stage| Endpoint::Stage(stage).loop_index(loops);
-        groups[loop_index(Stage::Order)].order = Some(core.order);
-        groups[loop_index(Stage::Store)].store = Some(core.store);
-        groups[loop_index(Stage::Peer)].peers = Some(core.peers);
-        groups[loop_index(Stage::Apply)].apply = Some(core.apply);
-        groups[loop_index(Stage::Apply)].doors = Some(doors);
-        groups
-    }
-
-    /// The reason why the node must stop, if this loop runs the order stage and that stage has halted.
-    pub fn halt_reason(&self) -> Option<&str> {
-        self.order.as_ref().and_then(Order::halt_reason)
-    }
-
-    /// Whether damaged data caused that halt.
-    pub fn is_data_damaged(&self) -> bool {
-        self.order.as_ref().is_some_and(Order::is_data_damaged)
-    }
-
-    fn stages(&mut self) -> Stages<'_> {
-        Stages {
-            edge: self.edge.as_mut(),
-            order: self.order.as_mut(),
-            store: self.store.as_mut(),
-            peers: self.peers.as_mut(),
-            apply: self.apply.as_mut(),
-            last_turns: &mut self.last_turns,
-        }
-    }
-}
-
-impl StageGroup for LoopStages {
-    fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
-        self.stages().on_net(now, event, ports);
-    }
-
-    fn on_disk<P: Ports>(&mut self, now: Nanos, event: DiskEvent, ports: &mut P) {
-        self.stages().on_disk(now, event, ports);
-    }
-
-    fn on_wake(&mut self) {
-        self.last_turns = LastTurns::default();
-    }
-
-    fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
-        if self.stop_deadline.is_some() {
-            self.last_turns = LastTurns::default(); // While stopping, run every stage in each turn.
-        }
-        let turn = self.stages().run_round(now, ports);
-        if let (Some(doors), Some(apply)) = (&self.doors, &self.apply) {
-            doors.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
-        }
-        if let Some(reason) = self.halt_reason() {
-            tracing::error!("stopping: {reason}");
-            self.done = true;
-        }
-        // The order stage transfers leadership first. The other loops keep running until the runtime stops them.
-        let can_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
-        let Some(deadline) = &mut self.stop_deadline else { return turn };
-        if !can_stop {
-            *deadline = now.plus(STOP_TIMEOUT);
-            return turn;
-        }
-        let deadline = *deadline;
-        let is_closed = self.store.as_mut().is_none_or(|store| {
-            store.close();
-            store.is_closed()
-        });
-        self.done |= is_closed || now >= deadline;
-        Turn { has_more_work: !self.done, ..turn }
-    }
-
-    fn is_quiet(&mut self) -> bool {
-        if self.peers.is_some() && self.order.is_none() {
-            return false; // Only `order` knows whether the peers' messages were just heartbeats.
-        }
-        let (commit, last) = self.order.as_ref().map_or((0, 0), |order| {
-            let replica = order.replica();
-            (replica.commit().0, replica.log().last_index().0)
-        });
-        let applied = self.apply.as_ref().map_or(0, |apply| apply.applied().0);
-        let edge_activity = self.edge.as_ref().map_or(0, Edge::activity_count);
-        let progress = [commit, last, applied, edge_activity];
-        let has_pending_requests = self.edge.as_ref().is_some_and(Edge::has_pending_requests);
-        std::mem::replace(&mut self.progress, progress) == progress && !has_pending_requests
-    }
-
-    fn is_blocked_on_send(&self) -> bool {
-        self.edge.as_ref().is_some_and(Edge::is_blocked_on_send)
-            || self.peers.as_ref().is_some_and(Peers::is_blocked_on_send)
-    }
-
-    fn describe_work(&self) -> String {
-        let apply = self.apply.as_ref().map(Apply::describe_largest_command);
-        let edge = self.edge.as_ref().map(Edge::describe_work);
-        apply.into_iter().chain(edge).collect::<Vec<_>>().join("; ")
-    }
-
-    fn on_stop(&mut self, now: Nanos) {
-        self.stop_deadline = Some(now.plus(STOP_TIMEOUT));
-        if let Some(order) = &mut self.order {
-            order.stop(now);
-        }
-    }
-
-    fn is_done(&self) -> bool {
-        self.done
     }
 }

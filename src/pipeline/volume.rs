@@ -5,10 +5,58 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_observe::{Buckets, Counter};
+use quorate_observe::{Buckets, Counter, counters};
 use quorate_state::table::LeafRequest;
 
-use crate::checkpoints::CheckpointCounters;
+counters! {
+    /// The progress of checkpoints. The apply stage updates these.
+    CheckpointCounters {
+        /// Checkpoints that this process has completed.
+        completed: Total,
+        /// Checkpoints that were abandoned, for example because the disk was full.
+        abandoned: Total,
+        /// Bytes that checkpoints have written.
+        written_bytes: Total,
+        /// Expected size of the checkpoint that is being written; 0 if there is none.
+        running_bytes: Gauge,
+        /// Bytes that the checkpoint in progress has written to disk.
+        running_done_bytes: Gauge,
+        /// Pages of records (leaves) that have changed since the last checkpoint began.
+        changed_leaves: Gauge,
+        /// Size of the leaves that have changed since the last checkpoint began.
+        changed_bytes: Gauge,
+        /// Space that the newest checkpoint uses in the page files.
+        used_bytes: Gauge,
+        /// Damaged extents (256 KiB each) of the newest checkpoint that have yet to be rewritten.
+        damaged_extents: Gauge,
+        /// Unreadable leaves that are waiting for repair from a peer.
+        damaged_leaves: Gauge,
+        /// Damaged leaves that were repaired with a peer's records.
+        repaired_leaves: Total,
+        /// Bytes that the background check of the page files has read.
+        scrubbed_bytes: Total,
+        /// Bytes of state that were sent to members that had fallen behind.
+        sent_bytes: Total,
+        /// Bytes of state that this node has received from peers.
+        received_bytes: Total,
+        /// Deltas that did not reproduce the peer's state, which forced a full state transfer.
+        failed_deltas: Total,
+        /// The memory budget of this process.
+        memory_budget_bytes: Gauge,
+        /// The memory that this process has allocated.
+        memory_used_bytes: Gauge,
+        /// Leaves that are on disk only.
+        disk_only_leaves: Gauge,
+        /// Leaves that were read from disk asynchronously, before their use.
+        leaf_reads: Total,
+        /// Leaves that were dropped from memory.
+        evicted_leaves: Total,
+        /// Blocking reads of leaves, mostly for long lists and backups.
+        blocking_reads: Total,
+        /// Commands that caused a blocking read although all their leaves should have been prefetched.
+        prefetch_misses: Total,
+    }
+}
 
 #[derive(Debug)]
 pub struct VolumeStats {

@@ -9,6 +9,7 @@ pub mod core;
 #[cfg(test)]
 mod disk_tests;
 pub mod kv;
+mod level;
 pub mod machine;
 pub mod precheck;
 pub mod register;

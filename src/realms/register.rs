@@ -8,7 +8,7 @@ use quorate_state::checkpoint::SummaryFn;
 use quorate_state::table::ScanRange;
 use quorate_state::{Command, Envelope, PrefetchSet, Table};
 
-use crate::machine::TEST_FEATURE_LEVEL;
+use crate::level::TEST_FEATURE_LEVEL;
 use crate::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
 pub const WRITE: u8 = 1;

@@ -5,8 +5,6 @@ mod etcd;
 mod zookeeper;
 
 use anyhow::Result;
-use quorate_base::Block;
-use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
 
 #[derive(clap::Subcommand)]
 pub enum Import {
@@ -23,22 +21,5 @@ pub fn run(import: Import) -> Result<()> {
         Import::Consul(args) => consul::run(args),
         Import::Etcd(args) => etcd::run(args),
         Import::Zookeeper(args) => zookeeper::run(args),
-    }
-}
-
-/// An iterator over the chunks that a `SnapshotEncoder` produces.
-pub struct SnapshotChunks(pub SnapshotEncoder);
-
-impl Iterator for SnapshotChunks {
-    type Item = Block;
-
-    fn next(&mut self) -> Option<Block> {
-        loop {
-            match self.0.advance(usize::MAX) {
-                EncodeStep::More => {}
-                EncodeStep::Chunk(block) => return Some(block),
-                EncodeStep::End => return None,
-            }
-        }
     }
 }

@@ -9,8 +9,9 @@ use quorate_realms::machine::Machine;
 use quorate_state::checkpoint::{CheckpointIndex, CheckpointWriter, WriteStep};
 use tracing::Span;
 
-use super::{CheckpointConfig, CheckpointCounters, Pager};
+use super::{CheckpointConfig, Pager};
 use crate::message::ApplyOut;
+use crate::volume::CheckpointCounters;
 
 /// The maximum number of extents that have been sent to the store stage but are not yet durable.
 const EXTENTS_IN_FLIGHT_MAX: usize = 16;

@@ -31,7 +31,7 @@ pub(super) struct Usage {
 
 impl Usage {
     pub fn at_level(level: u16) -> Usage {
-        Usage { is_enforced: level >= crate::machine::LIMITS_LEVEL, ..Usage::default() }
+        Usage { is_enforced: level >= crate::level::LIMITS_LEVEL, ..Usage::default() }
     }
 
     /// The cost of the reads so far, in steps.

@@ -12,7 +12,7 @@ use super::auth::INTERNAL_USER;
 use super::auto_compaction::AutoCompactor;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
-use crate::machine::{LIMITS_LEVEL, OLDEST_LEVEL};
+use crate::level::{LIMITS_LEVEL, OLDEST_LEVEL};
 use crate::reply::{self, Status};
 
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.

@@ -428,7 +428,7 @@ impl Kv {
             *visits = visits.saturating_sub(1);
             return Progress::Done;
         }
-        if exec.scan.is_none() && !range.end.is_empty() && self.level >= crate::machine::LIMITS_LEVEL {
+        if exec.scan.is_none() && !range.end.is_empty() && self.level >= crate::level::LIMITS_LEVEL {
             if exec.scanned_records >= SCANNED_MAX {
                 let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
                 let next = if reverse { range.end.to_vec() } else { range.key.to_vec() };
@@ -456,7 +456,7 @@ impl Kv {
         let Some(builder) = &mut scan.builder else { unreachable!("a range's sweep gathers") };
         // Older feature levels must keep their original limit, or replicas could diverge. Sorting can shrink a truncated reply
         // enough that it is stored as an exactly-once result, which is replicated state.
-        builder.len_limit = match self.level >= crate::machine::LIMITS_LEVEL {
+        builder.len_limit = match self.level >= crate::level::LIMITS_LEVEL {
             true => REPLY_BYTES_MAX.saturating_sub(exec.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };

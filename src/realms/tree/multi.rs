@@ -9,7 +9,7 @@ use super::keeper::SubtreeDeletion;
 use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::{quota, work};
 use crate::Effects;
-use crate::machine::LIMITS_LEVEL;
+use crate::level::LIMITS_LEVEL;
 
 /// The progress of a multi.
 pub struct MultiState {

@@ -13,10 +13,10 @@ use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::channel::{ChannelWaker, noop_waker};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::{Endpoint, LoopSpec, Stage};
+use quorate_pipeline::loop_stages::LoopStages;
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
-use quorate_pipeline::stages::LoopStages;
 use quorate_replica::Replica;
 
 use super::security::Security;

@@ -18,7 +18,7 @@ use quorate_realms::catalog::restore::CatalogImporter;
 use quorate_runtime as runtime;
 use quorate_runtime::config;
 
-use crate::tools::import::SnapshotChunks;
+use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {

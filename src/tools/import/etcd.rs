@@ -23,7 +23,7 @@ use quorate_runtime::mover::{self, TempFile};
 use ring::hmac;
 
 use crate::tools::etcd_client::EtcdClient;
-use crate::tools::import::SnapshotChunks;
+use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {

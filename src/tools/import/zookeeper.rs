@@ -14,7 +14,7 @@ use quorate_realms::tree::import::{ImportState, snapshot};
 use quorate_runtime as runtime;
 use quorate_runtime::config;
 
-use crate::tools::import::SnapshotChunks;
+use crate::tools::snapshot_chunks::SnapshotChunks;
 use crate::tools::zoo_cfg;
 
 #[derive(clap::Args)]

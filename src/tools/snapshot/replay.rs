@@ -21,7 +21,7 @@ use quorate_wire::date;
 
 use super::publish;
 use super::standalone::{self, StandaloneFile};
-use crate::tools::import::SnapshotChunks;
+use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {

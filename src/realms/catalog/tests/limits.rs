@@ -3,7 +3,7 @@
 use super::*;
 use crate::catalog::acl::AclKind;
 use crate::catalog::records::{Grant, Query};
-use crate::machine::LIMITS_LEVEL;
+use crate::level::LIMITS_LEVEL;
 
 /// Creates a catalog at `LIMITS_LEVEL`, with `key_count` keys below `k/`.
 fn harness_with_keys(key_count: usize, value: &str) -> Harness {

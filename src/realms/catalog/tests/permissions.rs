@@ -140,7 +140,7 @@ fn bootstrap_can_be_repeated_only_with_the_reset_index() {
 #[test]
 fn another_spelling_of_a_node_does_not_bypass_its_rules() {
     let mut harness = Harness::new();
-    harness.raise_level(crate::machine::LIMITS_LEVEL);
+    harness.raise_level(crate::level::LIMITS_LEVEL);
     let caller = create_token(
         &mut harness,
         7,

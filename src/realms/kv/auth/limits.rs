@@ -3,7 +3,7 @@
 use quorate_state::TableKey;
 
 use super::{Auth, AuthOp, AuthSnapshot, Permission, key, tag};
-use crate::machine::LIMITS_LEVEL;
+use crate::level::LIMITS_LEVEL;
 use crate::reply::Status;
 
 /// The maximum size of a user's role list or a role's permission list. Each list is one record, which every grant rewrites.

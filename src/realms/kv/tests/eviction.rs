@@ -177,7 +177,7 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
     let EvictedKv { kv, stream } = EvictedKv::with_keys(count, value_bytes);
     let (payload, envelope) = (op.clone().encode(), Envelope { kind: WRITE, ..Envelope::default() });
     let command = Command { envelope, payload: &payload };
-    let ctx = ApplyContext { level: crate::machine::LIMITS_LEVEL, ..ApplyContext::default() };
+    let ctx = ApplyContext { level: crate::level::LIMITS_LEVEL, ..ApplyContext::default() };
     let results = [kv, EvictedKv::resident(count, value_bytes)].map(|mut kv| {
         let (mut effects, mut progress) = (Effects::new(true), Progress::Pending);
         while progress == Progress::Pending {

@@ -283,7 +283,7 @@ fn repeated_scans_in_a_transaction_are_limited() {
     for step in [read, Step::Delete(Delete { key: vec![0], end: vec![0], flags: 0 })] {
         let payload = Op::Txn(Txn { nodes: vec![Node { then: vec![step; 128], ..Node::default() }] }).encode();
         let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
-        let ctx = ApplyContext { level: crate::machine::LIMITS_LEVEL, ..ApplyContext::default() };
+        let ctx = ApplyContext { level: crate::level::LIMITS_LEVEL, ..ApplyContext::default() };
         let mut effects = Effects::new(true);
         let turns = (0..).take_while(|_| kv.apply(&ctx, &command, &mut effects) == Progress::Pending).count();
         assert!((10..150).contains(&turns), "{turns}");
@@ -298,7 +298,7 @@ fn the_values_that_a_transaction_keeps_count_towards_its_size() {
     let payload = Op::Txn(Txn { nodes: vec![Node { then, ..Node::default() }] }).encode();
     let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
     let (ctx, mut effects) =
-        (ApplyContext { level: crate::machine::LIMITS_LEVEL, ..ApplyContext::default() }, Effects::new(true));
+        (ApplyContext { level: crate::level::LIMITS_LEVEL, ..ApplyContext::default() }, Effects::new(true));
     while kv.apply(&ctx, &command, &mut effects) == Progress::Pending {}
     assert_eq!(Reply::decode(&mut &effects.reply[..]).unwrap().status, Status::TooLarge);
 }

@@ -4,7 +4,7 @@ use super::super::ops::{code, op};
 use super::super::read::Query;
 use super::super::{acl, multi};
 use super::world::{World, create_record, digest, encode_acl, multi_errors, read_record, versioned_record};
-use crate::machine::LIMITS_LEVEL;
+use crate::level::LIMITS_LEVEL;
 use crate::{Progress, QueryBudget, Realm};
 
 /// Builds a tree in which `/t` has the given data size and number of children.
