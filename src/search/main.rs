@@ -21,7 +21,7 @@ enum Command {
     /// Simulate live moves from etcd, and back, under faults
     Move(moves::Args),
     /// Look for requests that read or change data without permission
-    Rights(permissions::Args),
+    Permissions(permissions::Args),
     /// Run the permission search, the cost corpus and restarts against processes that serve other clients
     Siege(siege::Args),
 }
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
     let result = match Command::parse() {
         Command::Cost(args) => cost::run(&args),
         Command::Move(args) => moves::run(&args),
-        Command::Rights(args) => permissions::run(args),
+        Command::Permissions(args) => permissions::run(args),
         Command::Siege(args) => siege::run(args),
     };
     result.inspect_err(|error| eprintln!("quorate-search: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! The permission search (`quorate-search rights`). Clients with few or no permissions send random requests in every protocol.
+//! The permission search (`quorate-search permissions`). Clients with few or no permissions send random requests in every protocol.
 //! They must never receive a secret, and the protected state must never change.
 
 mod connection;
