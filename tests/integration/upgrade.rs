@@ -44,6 +44,15 @@ fn held_level_script(cluster: &Cluster) -> PathBuf {
     script
 }
 
+/// Removes the keys that `quorate dev` of 0.3 writes and that were renamed since, so that both releases accept the files.
+fn remove_renamed_keys(cluster: &Cluster) {
+    for id in 1..=3 {
+        let file = cluster.dir.join(format!("node-{id}.toml"));
+        let text = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(&file, text.replace("zk-words = [\"*\"]\nzk-per-address = 0\n", "")).unwrap();
+    }
+}
+
 fn levels(cluster: &Cluster) -> [Option<u64>; 3] {
     [1, 2, 3].map(|id| cluster.node(id).status()["level"].as_u64())
 }
@@ -69,6 +78,7 @@ fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, 
 #[ignore = "manual: scripts/upgrade"]
 fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     let mut cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
+    remove_renamed_keys(&cluster);
     let writers = WriterPool::start(&cluster.nodes(), 6, 11);
     // As long as one member runs the older release, the others can be downgraded to it.
     rolling_restart(&mut cluster, &writers, "QUORATE_NEW", 1..=2);
