@@ -137,7 +137,7 @@ fn a_session_writes_once_however_often_connections_break() {
         assert_eq!(revisions, (2..302).collect::<Vec<u64>>(), "seed {seed}: every change once");
         pipeline.cancel_watch(watch).unwrap();
         pipeline.close_session().unwrap();
-        assert_eq!(server.shutdown().machine.kv().revision(), 301, "seed {seed}");
+        assert_eq!(server.shutdown().machine().kv().revision(), 301, "seed {seed}");
     }
 }
 
@@ -158,7 +158,7 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
         }
     }
     assert!(succeeded > 10 && unknown > 10, "{succeeded} done, {unknown} unknown");
-    let revision = server.shutdown().machine.kv().revision();
+    let revision = server.shutdown().machine().kv().revision();
     assert!((succeeded..=succeeded + unknown).contains(&(revision - 1)));
 }
 
@@ -288,7 +288,7 @@ fn async_tasks_share_a_connection_that_breaks() {
     for revision in 2..202 {
         assert_eq!(block_on(watch.changes()).unwrap().revision, revision);
     }
-    assert_eq!(server.shutdown().machine.kv().revision(), 201, "each write took effect once");
+    assert_eq!(server.shutdown().machine().kv().revision(), 201, "each write took effect once");
 }
 
 #[test]

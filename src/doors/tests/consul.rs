@@ -6,7 +6,7 @@ use quorate_base::{ConnId, NodeId};
 use quorate_doors::probe::Probe;
 use quorate_doors::{ClusterView, RequestLimits, etcd};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::{Machine, Member};
+use quorate_realms::Member;
 
 use crate::world::World;
 
@@ -51,8 +51,7 @@ pub fn world() -> World {
 }
 
 pub fn world_with(config: quorate_doors::consul::Config) -> World {
-    let mut world =
-        World::with_configs(RequestLimits::default(), Machine::new(), 1, 0, etcd::Config::default(), config);
+    let mut world = World::with_configs(RequestLimits::default(), etcd::Config::default(), config);
     world.send_to_edge(EdgeOut::ClusterView(single_node_view().into()));
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();

@@ -14,11 +14,9 @@ mod users;
 mod v2;
 
 use quorate_base::ConnId;
-use quorate_doors::ClusterView;
 use quorate_doors::etcd::CLIENT_LISTENER;
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::Machine;
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 
 use crate::world::World;
@@ -28,9 +26,7 @@ fn world() -> World {
 }
 
 pub(super) fn world_with_config(config: quorate_doors::etcd::Config) -> World {
-    let mut world =
-        World::with_etcd_config(MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(), Machine::new(), 1, 0, config);
-    world.send_to_edge(EdgeOut::ClusterView(ClusterView::default().into()));
+    let mut world = World::with_configs(MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(), config, Default::default());
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world

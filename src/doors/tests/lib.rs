@@ -8,4 +8,5 @@ mod consul;
 mod etcd;
 mod native;
 mod world;
+mod worst_case;
 mod zk;

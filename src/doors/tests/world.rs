@@ -1,157 +1,176 @@
-//! A test harness with an edge stage and the realms. The log is replaced by a queue that the test advances.
+//! The harness of all door tests: the real edge and apply stages of one node. The harness replaces the network and the order
+//! stage. It holds the edge's writes and reads until the test calls `World::apply`, so a test controls their timing.
+
+mod cost;
+mod net;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent};
-use quorate_base::{BootCount, ConnId, Identity, Index, Nanos, NodeId, Origin, Rng, Verdict};
-use quorate_doors::etcd::{self, Etcd, PasswordWorker, metrics};
-use quorate_doors::native::{
-    self,
-    wire::{self, Header, ParseResult},
+pub use cost::Cost;
+use net::FakeNet;
+use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
+use quorate_base::{
+    BootCount, Chain, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin, Rng, Verdict,
 };
-use quorate_doors::{ClusterView, Doors, RequestLimits, consul};
+use quorate_doors::etcd::{self, Etcd, PasswordWorker, metrics};
+use quorate_doors::native::wire::{self, Header, ParseResult};
+use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
+use quorate_journal::message::Base;
+use quorate_journal::{BatchBuilder, flag};
+use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::channel::{Rx, Tx, channel};
-use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels, harness};
-use quorate_pipeline::message::{Changes, EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
+use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
+use quorate_realms::Machine;
 use quorate_realms::kv::ops;
-use quorate_realms::{ApplyContext, ApplyResult, Effects, Machine};
 use quorate_state::{Command, Envelope, RealmId};
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
-
-/// Records the edge's network calls.
-#[derive(Default)]
-pub struct FakeNet {
-    pub pending_sends: BTreeMap<ConnId, Vec<u8>>,
-    pub closed: Vec<ConnId>,
-    pub authenticated: Vec<ConnId>,
-    /// Sends to these connections do not complete.
-    pub stalled: Vec<ConnId>,
-    /// Sent datagrams, as (listener, destination, bytes).
-    pub datagrams: Vec<(Listener, SocketAddr, Vec<u8>)>,
-}
-
-impl Net for FakeNet {
-    fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        assert!(self.pending_sends.insert(conn, buffer).is_none(), "two sends at once");
-    }
-    fn pause(&mut self, _conn: ConnId, _paused: bool) {}
-    fn close(&mut self, conn: ConnId) {
-        self.closed.push(conn);
-    }
-    fn mark_authenticated(&mut self, conn: ConnId) {
-        self.authenticated.push(conn);
-    }
-    fn dial(&mut self, _token: u64, _to: SocketAddr) {
-        panic!("an edge never dials");
-    }
-
-    fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
-        self.datagrams.extend(datagrams.iter().map(|(to, bytes)| (listener, to.remote, bytes.to_vec())));
-    }
-}
+const NODE: NodeId = NodeId(1);
+const BOOT: BootCount = BootCount(1);
+const EPOCH: Epoch = Epoch(1);
 
 pub struct World {
     pub edge: Edge,
-    pub machine: Machine,
+    pub apply_stage: Apply,
     /// The password worker. Tests run its jobs explicitly, on the test thread.
     pub password_worker: Arc<PasswordWorker>,
     pub etcd_counters: Arc<metrics::EdgeMetrics>,
     pub net: FakeNet,
     pub now: Nanos,
-    pub index: u64,
-    /// Commands that are not applied yet.
-    pub log: VecDeque<Proposals>,
-    /// A one-line description of each logged command.
-    pub logged_commands: Vec<String>,
-    order_rx: Rx<EdgeIn>,
-    apply_rx: Rx<Reads>,
-    from_order: Tx<EdgeOut>,
-    from_apply: Tx<EdgeOut>,
-    waiting_reads: VecDeque<Reads>,
-    pub keep_alives: Vec<(u8, u64)>,
     /// The source address of new connections.
     pub client_address: SocketAddr,
+    /// The index of the last committed batch.
+    pub index: Index,
+    /// The edge's writes that are not committed yet.
+    pub log: VecDeque<Proposals>,
+    /// A one-line description of each command of the edge.
+    pub logged_commands: Vec<String>,
+    /// The local reads that the apply stage has not received yet.
+    pub local_reads: Vec<Reads>,
+    linearizable_reads: Vec<Reads>,
     /// The number of `Reads` messages that needed a quorum check.
     pub quorum_reads: usize,
+    pub keep_alives: Vec<(u8, u64)>,
+    /// The membership changes that the edge has requested. Each gets the response `member_change_verdict`.
+    pub member_changes: Vec<MemberChange>,
+    pub member_change_verdict: Verdict,
     /// Weak references to all read views of the kv realm that were sent to the edge.
-    pub views: Vec<quorate_doors::WeakView>,
-    /// Bytes sent, by connection.
+    pub views: Vec<WeakView>,
+    pub cost: Cost,
+    /// The bytes sent to each connection.
     output: BTreeMap<ConnId, Vec<u8>>,
     generation: u32,
-    /// The edge's current cluster view.
-    cluster_view: Arc<ClusterView>,
+    channels: Channels,
+}
+
+/// The harness's ends of the channels. It relays the messages between the edge and the apply stage.
+struct Channels {
+    edge_requests: Rx<EdgeIn>,
+    edge_reads: Rx<Reads>,
+    order_to_edge: Tx<EdgeOut>,
+    apply_to_edge: Tx<EdgeOut>,
+    order_to_apply: Tx<ApplyIn>,
+    reads_to_apply: Tx<Reads>,
+    apply_reports: Rx<ApplyOut>,
+    apply_responses: Rx<EdgeOut>,
 }
 
 impl World {
     pub fn new(limits: RequestLimits) -> World {
-        World::with_state(limits, Machine::new(), 1, 0)
+        World::with_configs(limits, etcd::Config::default(), consul::Config::default())
     }
 
-    /// Creates a world with existing state, as after a restart of the node.
-    pub fn with_state(limits: RequestLimits, machine: Machine, boot: u64, index: u64) -> World {
-        World::with_etcd_config(limits, machine, boot, index, etcd::Config::default())
+    /// Creates a node with the native, etcd and Consul doors.
+    pub fn with_configs(limits: RequestLimits, etcd: etcd::Config, consul: consul::Config) -> World {
+        let consul = Some(consul::Consul::new(0, consul.into()));
+        let doors = Doors { consul, consul_dns: Some(crate::consul::dns::door()), ..Doors::default() };
+        World::build(World::origin(0), limits, etcd, doors)
     }
 
-    pub fn with_etcd_config(
-        limits: RequestLimits,
-        machine: Machine,
-        boot: u64,
-        index: u64,
-        etcd_config: etcd::Config,
-    ) -> World {
-        World::with_configs(limits, machine, boot, index, etcd_config, consul::Config::default())
+    /// Creates a node with the native, etcd and ZooKeeper doors. `door` must have been created for `origin`.
+    pub fn with_zk(origin: Origin, door: zk::Zk) -> World {
+        let doors = Doors { zk: Some(door), ..Doors::default() };
+        World::build(origin, RequestLimits::default(), etcd::Config::default(), doors)
     }
 
-    pub fn with_configs(
-        limits: RequestLimits,
-        machine: Machine,
-        boot: u64,
-        index: u64,
-        etcd_config: etcd::Config,
-        consul: consul::Config,
-    ) -> World {
-        let (to_order, order_rx) = channel(64);
-        let (to_apply, apply_rx) = channel(64);
-        let (from_order, order_in) = channel(64);
-        let (from_apply, apply_in) = channel(64);
-        let channels = EdgeChannels { to_order, to_apply, from_order: order_in, from_apply: apply_in };
-        let origin = Origin::new(NodeId(1), 0, BootCount(boot));
+    pub fn origin(edge_id: u8) -> Origin {
+        Origin::new(NODE, edge_id, BOOT)
+    }
+
+    fn build(origin: Origin, limits: RequestLimits, etcd: etcd::Config, mut doors: Doors) -> World {
         let password_worker = Arc::new(PasswordWorker::new(4, 1));
-        let etcd_door = Etcd::new(0, Arc::new(etcd_config), Arc::default(), password_worker.clone());
+        let etcd_door = Etcd::new(0, Arc::new(etcd), Arc::default(), password_worker.clone());
         let edge_metrics = [etcd_door.metrics()];
         let etcd_counters = edge_metrics[0].clone();
         password_worker.set_metrics_callback(Box::new(move |text, _| metrics::write(text, &edge_metrics)));
-        let native = Some(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
-        let consul = Some(consul::Consul::new(0, consul.into()));
-        let consul_dns = Some(crate::consul::dns::door());
-        let doors = Doors { native, etcd: Some(etcd_door), consul, consul_dns, ..Doors::default() };
-        World {
-            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, channels),
-            machine,
+        doors.etcd = Some(etcd_door);
+        doors.native = Some(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
+
+        let (to_order, edge_requests) = channel(64);
+        let (to_apply, edge_reads) = channel(64);
+        let (order_to_edge, from_order) = channel(64);
+        let (apply_to_edge, from_apply) = channel(1024);
+        let edge_channels = EdgeChannels { to_order, to_apply, from_order, from_apply };
+
+        let (order_to_apply, apply_input) = channel(256);
+        let (reads_to_apply, apply_reads) = channel(1024);
+        let (apply_to_order, apply_reports) = channel(1024);
+        let (apply_output, apply_responses) = channel(1024);
+        // The apply stage needs a pair of channels for each lower edge id, too.
+        let mut edges: Vec<_> = (0..origin.edge_id()).map(|_| (channel(1024).0, channel(1).1)).collect();
+        edges.push((apply_output, apply_reads));
+        let apply_channels = ApplyChannels { order: (apply_to_order, apply_input), edges };
+
+        let mut world = World {
+            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, edge_channels),
+            apply_stage: Apply::new(Machine::new(), NODE, BOOT, Base::default(), u64::MAX, apply_channels),
             password_worker,
             etcd_counters,
             net: FakeNet::default(),
             now: Nanos(1_000_000_000),
-            index,
+            client_address: "127.0.0.1:9".parse().unwrap(),
+            index: Index(0),
             log: VecDeque::new(),
             logged_commands: Vec::new(),
-            order_rx,
-            apply_rx,
-            from_order,
-            from_apply,
-            waiting_reads: VecDeque::new(),
-            keep_alives: Vec::new(),
-            client_address: "127.0.0.1:9".parse().unwrap(),
+            local_reads: Vec::new(),
+            linearizable_reads: Vec::new(),
             quorum_reads: 0,
+            keep_alives: Vec::new(),
+            member_changes: Vec::new(),
+            member_change_verdict: Verdict::Unknown,
             views: Vec::new(),
+            cost: Cost::default(),
             output: BTreeMap::new(),
             generation: 0,
-            cluster_view: Arc::default(),
-        }
+            channels: Channels {
+                edge_requests,
+                edge_reads,
+                order_to_edge,
+                apply_to_edge,
+                order_to_apply,
+                reads_to_apply,
+                apply_reports,
+                apply_responses,
+            },
+        };
+        // The stages must share one cluster view, because the apply stage publishes its status through it.
+        world.send_to_edge(EdgeOut::ClusterView(Arc::default()));
+        world.run_apply_stage();
+        world.turn();
+        world
+    }
+
+    pub fn machine(&self) -> &Machine {
+        self.apply_stage.machine()
+    }
+
+    /// A slot that no connection has used, unless the test chooses slots itself.
+    pub fn unused_slot(&self) -> u32 {
+        self.generation
     }
 
     pub fn connect(&mut self, slot: u32) -> ConnId {
@@ -166,22 +185,17 @@ impl World {
     pub fn connect_as(&mut self, slot: u32, listener: Listener, subject: Option<&str>) -> ConnId {
         self.generation += 1;
         let conn = ConnId { slot, generation: self.generation };
-        let client_address = self.client_address;
         let identity = subject.map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
-        self.edge.on_net(
-            self.now,
-            NetEvent::Accepted { conn, listener, from: client_address, identity },
-            &mut self.net,
-        );
+        self.on_net("accept", NetEvent::Accepted { conn, listener, from: self.client_address, identity });
         conn
     }
 
     pub fn send_bytes(&mut self, conn: ConnId, bytes: &[u8]) {
-        self.edge.on_net(self.now, NetEvent::Bytes { conn, bytes }, &mut self.net);
+        self.on_net("receive", NetEvent::Bytes { conn, bytes });
     }
 
     pub fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
-        self.edge.on_net(self.now, NetEvent::Datagrams { listener, datagrams }, &mut self.net);
+        self.on_net("receive", NetEvent::Datagrams { listener, datagrams });
     }
 
     /// Delivers bytes in fragments of random size, and sometimes runs until idle between fragments.
@@ -197,131 +211,178 @@ impl World {
     }
 
     pub fn disconnect(&mut self, conn: ConnId) {
-        self.edge.on_net(self.now, NetEvent::Closed { conn, reason: CloseReason::Closed }, &mut self.net);
+        self.on_net("close", NetEvent::Closed { conn, reason: CloseReason::Closed });
         self.output.remove(&conn);
         self.net.pending_sends.remove(&conn);
+    }
+
+    fn on_net(&mut self, name: &'static str, event: NetEvent<'_>) {
+        self.cost.measure(name, || self.edge.on_net(self.now, event, &mut self.net));
     }
 
     /// Runs one turn of the edge and completes its sends, except to stalled connections. Returns true if the edge may have more
     /// work.
     pub fn turn(&mut self) -> bool {
-        let turn = self.edge.turn(self.now, &mut self.net);
+        self.channels.apply_to_edge.flush();
+        let turn = self.cost.measure("edge", || self.edge.turn(self.now, &mut self.net));
+        let has_more_work = turn.has_more_work || turn.deadline <= self.now;
+        self.cost.turns += usize::from(has_more_work);
         let is_writable = |conn: &ConnId| !self.net.stalled.contains(conn);
         let conns: Vec<ConnId> = self.net.pending_sends.keys().copied().filter(is_writable).collect();
         for &conn in &conns {
             let mut buffer = self.net.pending_sends.remove(&conn).unwrap();
             self.output.entry(conn).or_default().extend_from_slice(&buffer);
             buffer.clear();
-            self.edge.on_net(self.now, NetEvent::Sent { conn, buffer }, &mut self.net);
+            self.on_net("sent", NetEvent::Sent { conn, buffer });
         }
-        self.drain_channels();
-        turn.has_more_work || turn.deadline <= self.now || !conns.is_empty()
+        self.receive_from_edge();
+        has_more_work || !conns.is_empty() || self.edge.has_work()
     }
 
-    fn drain_channels(&mut self) {
-        while let Some(message) = self.order_rx.try_recv() {
+    fn receive_from_edge(&mut self) {
+        while let Some(message) = self.channels.edge_requests.try_recv() {
             match message {
                 EdgeIn::Proposals(proposals) => {
-                    for command in Command::decode_all(&proposals.commands) {
-                        let envelope = command.envelope;
-                        self.logged_commands.push(format!(
-                            "log {}: realm {} kind {} session {} request {}, {} bytes",
-                            envelope.sequence,
-                            envelope.realm,
-                            envelope.kind,
-                            envelope.session,
-                            envelope.request,
-                            command.payload.len()
-                        ));
-                    }
+                    self.logged_commands.extend(Command::decode_all(&proposals.commands).map(describe));
                     self.log.push_back(proposals);
                 }
                 EdgeIn::Reads(reads) => {
                     self.quorum_reads += 1;
-                    self.waiting_reads.push_back(reads);
+                    self.linearizable_reads.push(reads);
                 }
                 EdgeIn::KeepAlives(ids) => self.keep_alives.extend(ids),
-                EdgeIn::MemberChange { tag, .. } => {
-                    self.send_to_edge(EdgeOut::MemberChangeResult { tag, verdict: Verdict::Unknown })
+                EdgeIn::MemberChange { tag, change } => {
+                    self.member_changes.push(change);
+                    self.send_to_edge(EdgeOut::MemberChangeResult { tag, verdict: self.member_change_verdict });
                 }
             }
         }
-        while let Some(reads) = self.apply_rx.try_recv() {
-            self.waiting_reads.push_back(reads);
-        }
+        self.local_reads.extend(std::iter::from_fn(|| self.channels.edge_reads.try_recv()));
     }
 
-    /// Applies one `Proposals` message and executes all pending reads. Returns false if there was nothing to do.
+    /// Commits one `Proposals` message, releases all held reads, and runs the apply stage until it is idle. Returns false if
+    /// there was nothing to do.
     pub fn apply(&mut self) -> bool {
-        let mut made_progress = false;
+        if self.log.is_empty() && self.local_reads.is_empty() && self.linearizable_reads.is_empty() {
+            return false;
+        }
+        self.local_reads.drain(..).for_each(|reads| self.channels.reads_to_apply.send(reads));
         if let Some(proposals) = self.log.pop_front() {
-            self.apply_proposals(&proposals);
-            made_progress = true;
+            self.commit(&proposals.commands, proposals.count);
         }
-        while let Some(reads) = self.waiting_reads.pop_front() {
-            let responses = harness::execute_reads(&self.machine, &reads);
-            self.views.extend(responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _));
-            self.from_apply.send(EdgeOut::ReadResponses(responses));
-            made_progress = true;
+        if !self.linearizable_reads.is_empty() {
+            let reads = std::mem::take(&mut self.linearizable_reads);
+            self.channels.order_to_apply.send(ApplyIn::ReadAt { index: self.index, reads });
         }
-        made_progress
+        self.run_apply_stage();
+        true
     }
 
-    fn apply_proposals(&mut self, proposals: &Proposals) {
-        self.index += 1;
-        let index = Index(self.index);
-        let ctx = ApplyContext { index, wall_ms: 0, ticks: self.now, ..ApplyContext::default() };
-        let mut outcomes = Outcomes { index, ..Outcomes::default() };
-        let mut changes = Changes::default();
-        for command in Command::decode_all(&proposals.commands) {
-            let mut effects = Effects::new(true);
-            let applied = loop {
-                match self.machine.apply(&ctx, &command, true, &mut effects).expect("commands of this build") {
-                    ApplyResult::Pending => {}
-                    applied => break applied,
-                }
-            };
-            assert_eq!(applied, ApplyResult::Done, "stamps are gapless");
-            outcomes.replies.extend_from_slice(&effects.reply);
-            outcomes.items.push((command.envelope.sequence, outcomes.replies.len() as u32));
-            if !effects.changes.is_empty() {
-                changes.bytes.extend_from_slice(&effects.changes);
-                changes.items.push((command.envelope.realm, changes.bytes.len() as u32));
-            }
-        }
-        self.machine.end_batch();
-        self.cluster_view.live.publish_access_control(&self.machine);
-        outcomes.changes = Arc::new(changes);
-        self.from_apply.send(EdgeOut::Outcomes(outcomes));
+    /// Applies a command of the leader or of another node, ahead of the edge's held writes and reads.
+    pub fn apply_command(&mut self, envelope: Envelope, payload: &[u8]) {
+        self.commit_command(envelope, payload);
+        self.run_apply_stage();
     }
 
     /// Simulates the installation of a snapshot that also contains this write.
     pub fn install_snapshot(&mut self, write: &[u8]) {
-        self.index += 1;
-        let ctx = ApplyContext { index: Index(self.index), wall_ms: 0, ticks: self.now, ..ApplyContext::default() };
-        let envelope = Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() };
-        let mut effects = Effects::default();
-        let applied = self.machine.apply(&ctx, &Command { envelope, payload: write }, false, &mut effects);
-        assert_eq!(applied, Ok(ApplyResult::Done));
-        self.from_apply.send(EdgeOut::OutcomesUnknown { below_sequence: 1 });
+        self.commit_command(Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() }, write);
+        while self.apply_turn() {}
+        // The edge does not learn the changes that a snapshot contains.
+        while self.channels.apply_responses.try_recv().is_some() {}
+        self.channels.apply_to_edge.send_or_queue(EdgeOut::OutcomesUnknown { below_sequence: 1 });
     }
 
+    /// Makes the node the leader, which starts the timers of the realms. Only `run_timers` makes them expire.
+    pub fn become_leader(&mut self) {
+        self.channels.order_to_apply.send(ApplyIn::Leading(Some(EPOCH)));
+        self.seal(BatchBuilder::default(), flag::EPOCH_START);
+        self.run_apply_stage();
+    }
+
+    /// Advances the time, and applies the commands that the leader issues for expired timers.
+    pub fn run_timers(&mut self, duration: Nanos) {
+        self.now = self.now.plus(duration);
+        self.channels.order_to_apply.send(ApplyIn::Clock { local_time: self.now, ticks: self.now });
+        self.run_apply_stage();
+        self.run_until_idle();
+    }
+
+    fn commit_command(&mut self, envelope: Envelope, payload: &[u8]) {
+        let mut command = Vec::new();
+        envelope.write(payload, &mut command);
+        self.commit(&command, 1);
+    }
+
+    fn commit(&mut self, commands: &[u8], count: u32) {
+        let mut builder = BatchBuilder::default();
+        builder.push(commands, count);
+        self.seal(builder, 0);
+    }
+
+    fn seal(&mut self, builder: BatchBuilder, flags: u16) {
+        self.index = self.index.next();
+        let batch = builder.seal(ClusterId(1), EPOCH, self.index, Chain::default(), flags, 0, self.now);
+        self.channels.order_to_apply.send(ApplyIn::Committed(vec![batch]));
+    }
+
+    /// Runs the apply stage until it is idle, and relays its output to the edge.
+    fn run_apply_stage(&mut self) {
+        let mut is_busy = true;
+        while is_busy {
+            is_busy = self.apply_turn();
+            while let Some(message) = self.channels.apply_responses.try_recv() {
+                is_busy = true;
+                if let EdgeOut::ReadResponses(responses) = &message {
+                    self.views.extend(responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _));
+                }
+                self.channels.apply_to_edge.send_or_queue(message);
+            }
+        }
+    }
+
+    /// Runs one turn of the apply stage. Returns true if it has more work.
+    fn apply_turn(&mut self) -> bool {
+        let mut has_more_work = self.cost.measure("apply", || self.apply_stage.turn(self.now)).has_more_work;
+        self.cost.turns += usize::from(has_more_work);
+        while let Some(report) = self.channels.apply_reports.try_recv() {
+            match report {
+                ApplyOut::TimerCommands { count, commands } => {
+                    self.commit(&commands, count);
+                    has_more_work = true;
+                }
+                ApplyOut::Halt(reason) => panic!("the apply stage halted: {reason}"),
+                _ => {}
+            }
+        }
+        has_more_work
+    }
+
+    /// Sends a message of the order stage to the edge. The apply stage receives cluster views too.
     pub fn send_to_edge(&mut self, message: EdgeOut) {
         if let EdgeOut::ClusterView(cluster_view) = &message {
-            self.cluster_view = cluster_view.clone();
+            self.channels.order_to_apply.send(ApplyIn::ClusterView(cluster_view.clone()));
         }
-        self.from_order.send(message);
+        self.channels.order_to_edge.send(message);
     }
 
-    /// Runs the edge and the log until both are idle.
+    /// Gives both stages `count` chances to run.
+    pub fn run_rounds(&mut self, count: usize) {
+        for _ in 0..count {
+            self.turn();
+            self.apply();
+        }
+    }
+
+    /// Runs both stages until they are idle.
     pub fn run_until_idle(&mut self) {
-        for _ in 0..10_000 {
+        for _ in 0..100_000 {
             let is_busy = self.turn();
             if !self.apply() && !is_busy {
                 return;
             }
         }
-        panic!("it never comes to rest");
+        panic!("the stages never become idle");
     }
 
     pub fn take_bytes(&mut self, conn: ConnId) -> Vec<u8> {
@@ -335,7 +396,12 @@ impl World {
         while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
             frames.push((header, body.to_vec()));
         }
-        assert!(rest.is_empty(), "the server sent half a frame");
+        assert!(rest.is_empty(), "the server sent an incomplete frame");
         frames
     }
+}
+
+fn describe(Command { envelope, payload }: Command<'_>) -> String {
+    let Envelope { sequence, realm, kind, session, request, .. } = envelope;
+    format!("log {sequence}: realm {realm} kind {kind} session {session} request {request}, {} bytes", payload.len())
 }

@@ -1,7 +1,6 @@
-//! Byte-level tests of the ZooKeeper door with a real tree, but without a log.
+//! Byte-level tests of the ZooKeeper door with the real edge and apply stages.
 
 mod golden;
-mod harness;
 mod keeper;
 mod local_sessions;
 mod logins;
@@ -12,3 +11,4 @@ mod passwords;
 mod permissions;
 mod precheck;
 mod requests;
+pub mod setup;

@@ -207,11 +207,6 @@ impl Zk {
         self.passwords.proposed_secret = random;
     }
 
-    /// The number of watches on this edge.
-    pub fn watch_count(&self) -> usize {
-        self.watches.len()
-    }
-
     pub fn edge_stats(&self) -> &EdgeStats {
         self.stats.edge(self.origin.edge_id())
     }

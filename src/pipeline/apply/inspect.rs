@@ -17,6 +17,11 @@ impl Apply {
         let _ = self.machine.apply(&ctx, &command, false, &mut self.effects).expect("a command of this release");
     }
 
+    /// Lets a test prepare the state directly.
+    pub fn machine_mut(&mut self) -> &mut quorate_realms::Machine {
+        &mut self.machine
+    }
+
     /// Describes the largest command of this round, to help diagnose a slow round.
     pub fn describe_largest_command(&self) -> String {
         let (_, bytes, Envelope { realm, kind, origin, session, .. }) = self.largest_command;

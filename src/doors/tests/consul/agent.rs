@@ -31,16 +31,16 @@ fn an_unchanged_refresh_is_not_logged() {
     let conn = connect(&mut world, 1);
     put(&mut world, conn, "service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#);
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
-    world.machine.on_become_leader(world.now);
+    world.become_leader();
     world.logged_commands.clear();
     world.now.0 += 9 * SECOND;
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     assert!(world.logged_commands.is_empty(), "{:?}", world.logged_commands);
-    let server_timer = world.machine.catalog_view(&[QUERY_STATE]).server_timer("node-1").unwrap();
+    let server_timer = world.machine().catalog_view(&[QUERY_STATE]).server_timer("node-1").unwrap();
     let mut keep_alives = std::mem::take(&mut world.keep_alives);
     keep_alives.retain(|(_, timer)| *timer != server_timer);
     let [(realm, timer)] = keep_alives[..] else { panic!("the leader hears of it once: {keep_alives:?}") };
-    assert!(world.machine.keep_alive(realm, timer, world.now));
+    assert!(world.apply_stage.machine_mut().keep_alive(realm, timer, world.now));
     // Now the leader reports that the timer had already expired. The update was acknowledged, so the door must write it to the
     // log.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");

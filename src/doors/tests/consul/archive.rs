@@ -5,18 +5,13 @@ use std::io::Write;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_realms::catalog::QUERY_STATE;
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::{ApplyContext, ApplyResult, Effects};
-use quorate_state::Command;
 use quorate_wire::msgpack::Value;
 use quorate_wire::tar;
 
 use super::*;
 
 fn run(world: &mut World) {
-    for _ in 0..60 {
-        world.turn();
-        world.apply();
-    }
+    world.run_rounds(60);
 }
 
 fn save(world: &mut World, conn: ConnId) -> Vec<u8> {
@@ -144,7 +139,8 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
         call(&mut world, conn, &format!("PUT /v1/kv/{key}"), &value);
     }
     let archive = save(&mut world, conn);
-    let staged_count = |world: &World| world.machine.catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
+    let staged_count =
+        |world: &World| world.machine().catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
     let start_upload = |world: &mut World| {
         let conn = connect(world, 2);
         world.send_bytes(
@@ -254,19 +250,10 @@ fn key_lists_are_paginated() {
     assert!(run("GET /v1/kv/c/?recurse&limit=1").contains("c/1"));
 }
 
-/// Applies the commands that the leader issues for expired timers.
-fn apply_timers(world: &mut World) {
-    let (mut commands, mut effects) = (Vec::new(), Effects::new(false));
-    world.machine.poll_due_commands(world.now, 100, &mut commands);
-    let ctx = ApplyContext { ticks: world.now, ..ApplyContext::default() };
-    for command in Command::decode_all(&commands) {
-        while world.machine.apply(&ctx, &command, false, &mut effects) == Ok(ApplyResult::Pending) {}
-    }
-}
-
 #[test]
 fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     let mut world = world();
+    world.become_leader();
     let conn = connect(&mut world, 1);
     for request in ["PUT /v1/kv/a?ttl=10s", "PUT /v1/kv/b?ttl=10s", "PUT /v1/kv/c?ttl=10s", "PUT /v1/kv/c?cas=1&ttl=1s"]
     {
@@ -276,8 +263,7 @@ fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     call(&mut world, conn, "PUT /v1/kv/b", "x");
     let keys = |world: &mut World| call(world, conn, "GET /v1/kv/?keys", "").1;
     for (seconds, remaining) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
-        world.now.0 += seconds * SECOND;
-        apply_timers(&mut world);
+        world.run_timers(quorate_base::Nanos(seconds * SECOND));
         assert_eq!(keys(&mut world), remaining, "after {seconds} more");
     }
 }

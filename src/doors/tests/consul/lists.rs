@@ -20,10 +20,7 @@ pub(super) fn put_keys(world: &mut World, key_count: usize) {
 
 /// Runs enough turns to finish a long list, which may produce no output for several turns.
 pub(super) fn run_turns(world: &mut World) {
-    for _ in 0..100 {
-        world.turn();
-        world.apply();
-    }
+    world.run_rounds(100);
 }
 
 /// Splits an HTTP response into its head and body. Decodes a chunked body.

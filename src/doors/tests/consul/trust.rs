@@ -181,7 +181,7 @@ fn a_prepared_query_runs_with_its_own_token() {
 
         let config =
             dns::Config { caller: Some(Caller { token: ANONYMOUS, default_allow: false }), ..dns::Config::default() };
-        let (state, mut resolver) = (world.machine.catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
+        let (state, mut resolver) = (world.machine().catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
         let result =
             resolver.resolve(&dns::Lookup::PreparedQuery(name.into()), &state, &config, world.now, &mut Rng::new(1));
         assert_eq!(

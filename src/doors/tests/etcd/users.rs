@@ -151,11 +151,11 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS, 1);
     world.send_bytes(client.conn, &[std::mem::take(&mut out), block].concat());
     world.run_until_idle();
-    let revision_before = world.machine.kv().revision();
+    let revision_before = world.machine().kv().revision();
     client.grpc.write_message(&mut out, 1, b"\x0a\x01a", true);
     world.send_bytes(client.conn, &out);
     world.run_until_idle();
-    assert_eq!(world.machine.kv().revision(), revision_before);
+    assert_eq!(world.machine().kv().revision(), revision_before);
 }
 
 /// Without a quorum the token lookup never completes, and a stream has no timeout, so only the buffer limit ends the call.

@@ -250,14 +250,14 @@ fn writes_and_events_happen_exactly_once() {
             assert!(client.pending.is_empty(), "seed {seed}: no answer to {:?}", client.pending.keys());
             let query = Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
             let mut reply = Vec::new();
-            world.machine.read(1, &query, &mut reply);
+            world.machine().read(1, &query, &mut reply);
             let body = Reply::decode(&mut &reply[..]).unwrap().body;
             let version = Record::decode_all(&body[16..]).next().map_or(0, |record| record.version);
             assert_eq!(version, client.put_count, "seed {seed} client {slot}");
             let revisions: Vec<u64> = client.seen_revisions.iter().map(|(revision, _)| *revision).collect();
             if client.watch_id.is_some() {
                 let first = *revisions.first().unwrap_or(&2);
-                let expected: Vec<u64> = (first..=world.machine.kv().revision()).collect();
+                let expected: Vec<u64> = (first..=world.machine().kv().revision()).collect();
                 assert_eq!(revisions, expected, "seed {seed} client {slot}: events lost or repeated");
                 assert!(first <= 4 || client.start_revision > 1, "seed {seed}: events before {first} are missing");
             }

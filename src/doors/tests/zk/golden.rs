@@ -3,7 +3,7 @@
 
 use quorate_doors::zk::Config;
 
-use super::harness::Harness;
+use super::setup::world_with;
 
 const TRANSCRIPT: &str = include_str!("../../zk/golden/talk.txt");
 
@@ -15,8 +15,8 @@ fn parse_hex_pattern(hex: &str) -> Vec<Option<u8>> {
 
 #[test]
 fn responses_match_a_captured_zookeeper_conversation() {
-    let mut harness = Harness::new(Config::default());
-    let conn = harness.connect("127.0.0.1:999".parse().unwrap());
+    let mut world = world_with(Config::default());
+    let conn = world.connect_zk("127.0.0.1:999".parse().unwrap());
     let mut output: Vec<u8> = Vec::new();
     let mut request = "";
     let mut frame_count = 0;
@@ -27,9 +27,9 @@ fn responses_match_a_captured_zookeeper_conversation() {
                 request = hex;
                 let bytes: Vec<u8> =
                     parse_hex_pattern(hex).into_iter().map(|byte| byte.expect("a request is whole")).collect();
-                harness.send_bytes(conn, &bytes);
-                harness.run_until_idle();
-                output = harness.take_output(conn).0;
+                world.send_bytes(conn, &bytes);
+                world.run_until_idle();
+                output = world.take_output(conn).0;
             }
             ("< ", hex) => {
                 let expected = parse_hex_pattern(hex);

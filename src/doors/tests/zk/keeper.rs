@@ -3,33 +3,32 @@
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::harness::Harness;
 use super::requests::{
-    Client, Frame, create_record, harness, multi_record, path_and_int, read_record, set_record, watch_events,
+    Client, Frame, create_record, multi_record, path_and_int, read_record, set_record, watch_events, world,
 };
+use crate::world::World;
 
-/// Returns a harness whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client that has read Keeper's feature
+/// Returns a world whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client that has read Keeper's feature
 /// flags.
-fn setup() -> (Harness, Client) {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    let flags = client.call(&mut harness, op::GET_DATA, &read_record("/keeper/feature_flags", false));
+fn setup() -> (World, Client) {
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    let flags = client.call(&mut world, op::GET_DATA, &read_record("/keeper/feature_flags", false));
     assert_eq!((flags.err, flags.body[4]), (0, 0b1111_1110));
     for path in ["/t", "/t/a", "/t/a/x", "/t/b", "/t-"] {
-        assert_eq!(client.call(&mut harness, op::CREATE, &create_record(path)).err, 0);
+        assert_eq!(client.call(&mut world, op::CREATE, &create_record(path)).err, 0);
     }
     let mut ephemeral = create_record("/t/e");
     *ephemeral.last_mut().unwrap() = 1;
-    assert_eq!(client.call(&mut harness, op::CREATE, &ephemeral).err, 0);
-    (harness, client)
+    assert_eq!(client.call(&mut world, op::CREATE, &ephemeral).err, 0);
+    (world, client)
 }
 
-/// Like `Client::call`, for a read that may take several turns.
-fn call(harness: &mut Harness, client: &mut Client, code: i32, record: &[u8]) -> Frame {
-    client.send(harness, code, record);
-    harness.run_until_idle();
-    while harness.run_background_turn() {}
-    client.receive(harness).pop().expect("a reply")
+/// Like `Client::call`, but ignores watch events.
+fn call(world: &mut World, client: &mut Client, code: i32, record: &[u8]) -> Frame {
+    client.send(world, code, record);
+    world.run_until_idle();
+    client.receive(world).pop().expect("a reply")
 }
 
 fn read_strings(reader: &mut Reader<'_>) -> Vec<String> {
@@ -37,9 +36,9 @@ fn read_strings(reader: &mut Reader<'_>) -> Vec<String> {
     (0..count).map(|_| String::from_utf8(reader.bytes().unwrap().unwrap().to_vec()).unwrap()).collect()
 }
 
-fn list_descendants(harness: &mut Harness, client: &mut Client, path: &str) -> Vec<String> {
+fn list_descendants(world: &mut World, client: &mut Client, path: &str) -> Vec<String> {
     let mut paths =
-        read_strings(&mut Reader::new(&call(harness, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body));
+        read_strings(&mut Reader::new(&call(world, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body));
     paths.sort();
     paths
 }
@@ -52,18 +51,18 @@ fn read_multi_header(reader: &mut Reader<'_>) -> (i32, i32) {
 
 #[test]
 fn listings_do_not_depend_on_the_length_of_a_turn() {
-    for visits in [None, Some(1), Some(2)] {
-        let (mut harness, mut client) = setup();
-        harness.visits_per_turn = visits;
+    for records_per_turn in [1_000, 1, 2] {
+        let (mut world, mut client) = setup();
+        world.apply_stage.set_read_budget(records_per_turn);
         for (kind, names) in [(0, &["a", "b", "e"][..]), (1, &["a", "b"]), (2, &["e"])] {
             let record = [read_record("/t", false), vec![kind]].concat();
-            let reply = call(&mut harness, &mut client, op::FILTERED_LIST, &record);
+            let reply = call(&mut world, &mut client, op::FILTERED_LIST, &record);
             let mut body = Reader::new(&reply.body);
             assert_eq!(read_strings(&mut body), names);
             assert_eq!((Stat::read(&mut body).unwrap().num_children, body.rest()), (3, &[][..]));
         }
         let reply =
-            call(&mut harness, &mut client, op::LIST_WITH_DATA, &[read_record("/t", false), vec![1, 1, 1]].concat());
+            call(&mut world, &mut client, op::LIST_WITH_DATA, &[read_record("/t", false), vec![1, 1, 1]].concat());
         let mut body = Reader::new(&reply.body);
         assert_eq!(read_strings(&mut body), ["a", "b"]);
         Stat::read(&mut body).unwrap();
@@ -71,15 +70,15 @@ fn listings_do_not_depend_on_the_length_of_a_turn() {
         assert_eq!(stats.collect::<Vec<_>>(), [1, 0]);
         assert_eq!(read_strings(&mut body), ["v", "v"]);
 
-        assert_eq!(list_descendants(&mut harness, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/b", "/t/e"]);
-        let reply = call(&mut harness, &mut client, op::LIST_RECURSIVE, &path_and_int("/t", 2));
+        assert_eq!(list_descendants(&mut world, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/b", "/t/e"]);
+        let reply = call(&mut world, &mut client, op::LIST_RECURSIVE, &path_and_int("/t", 2));
         assert_eq!(read_strings(&mut Reader::new(&reply.body)).len(), 2);
     }
 }
 
 #[test]
 fn checks_and_tolerant_writes_return_keeper_error_codes() {
-    let (mut harness, mut client) = setup();
+    let (mut world, mut client) = setup();
     let check_child_count = |count: i32| {
         let mut record = [path_and_int("/t", -1), vec![0xff; 56]].concat();
         record.put_i32(count);
@@ -103,86 +102,79 @@ fn checks_and_tolerant_writes_return_keeper_error_codes() {
         (op::REMOVE_RECURSIVE, path_and_int("/none", 1), code::OK),
         (op::REMOVE_RECURSIVE, path_and_int("/zookeeper", 100), code::BAD_ARGUMENTS),
     ] {
-        assert_eq!(client.call(&mut harness, op, &record).err, err, "{op}: {record:?}");
+        assert_eq!(client.call(&mut world, op, &record).err, err, "{op}: {record:?}");
     }
-    assert_eq!(list_descendants(&mut harness, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/e", "/t/new"]);
+    assert_eq!(list_descendants(&mut world, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/e", "/t/new"]);
 }
 
 #[test]
 fn a_large_subtree_is_removed_entirely_or_not_at_all() {
-    let (mut harness, mut client) = setup();
+    let (mut world, mut client) = setup();
     let paths: Vec<String> = (0..3000).map(|index| format!("/t/a/x/{index}")).collect();
     let creations: Vec<_> = paths.iter().map(|path| (op::CREATE, create_record(path))).collect();
-    assert_eq!(client.call(&mut harness, op::MULTI, &multi_record(&creations)).err, 0);
-    let mut watcher = Client::new(&mut harness);
-    watcher.call(&mut harness, op::EXISTS, &read_record("/t/a/x/7", true));
+    assert_eq!(client.call(&mut world, op::MULTI, &multi_record(&creations)).err, 0);
+    let mut watcher = Client::new(&mut world);
+    watcher.call(&mut world, op::EXISTS, &read_record("/t/a/x/7", true));
 
     let removal = (op::REMOVE_RECURSIVE, path_and_int("/t", 3005));
-    client.call(&mut harness, op::MULTI, &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]));
-    assert_eq!(client.call(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err, code::NOT_EMPTY);
-    assert_eq!(
-        (list_descendants(&mut harness, &mut client, "/t").len(), watcher.receive(&mut harness)),
-        (3004, vec![])
-    );
+    client.call(&mut world, op::MULTI, &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]));
+    assert_eq!(client.call(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err, code::NOT_EMPTY);
+    assert_eq!((list_descendants(&mut world, &mut client, "/t").len(), watcher.receive(&mut world)), (3004, vec![]));
 
-    let reply = client.call(&mut harness, op::MULTI, &multi_record(&[removal, (op::CREATE, create_record("/t"))]));
+    let reply = client.call(&mut world, op::MULTI, &multi_record(&[removal, (op::CREATE, create_record("/t"))]));
     assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::REMOVE_RECURSIVE, code::OK));
-    assert_eq!(watch_events(&watcher.receive(&mut harness)), [(reply.zxid, 2, "/t/a/x/7".into())]);
-    assert!(list_descendants(&mut harness, &mut client, "/t").is_empty());
-    assert_eq!(client.call(&mut harness, op::EXISTS, &read_record("/t-", false)).err, 0);
+    assert_eq!(watch_events(&watcher.receive(&mut world)), [(reply.zxid, 2, "/t/a/x/7".into())]);
+    assert!(list_descendants(&mut world, &mut client, "/t").is_empty());
+    assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/t-", false)).err, 0);
     // The session's ephemeral `/t/e` was deleted with the subtree, so closing the session must not delete the new `/t/e`.
-    watcher.call(&mut harness, op::CREATE, &create_record("/t/e"));
-    client.call(&mut harness, op::CLOSE_SESSION, &[]);
-    assert_eq!(list_descendants(&mut harness, &mut watcher, "/t"), ["/t/e"]);
+    watcher.call(&mut world, op::CREATE, &create_record("/t/e"));
+    client.call(&mut world, op::CLOSE_SESSION, &[]);
+    assert_eq!(list_descendants(&mut world, &mut watcher, "/t"), ["/t/e"]);
 }
 
 #[test]
 fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
-    let (mut harness, mut keeper) = setup();
-    let (mut zk_client, mut writer) = (Client::new(&mut harness), Client::new(&mut harness));
+    let (mut world, mut keeper) = setup();
+    let (mut zk_client, mut writer) = (Client::new(&mut world), Client::new(&mut world));
     let reads = multi_record(&[
         (op::GET_DATA, read_record("/none", true)),
         (op::EXISTS, read_record("/later", true)),
         (op::FILTERED_LIST, [read_record("/t/b", true), vec![0]].concat()),
         (op::GET_DATA, read_record("/t/a", true)),
     ]);
-    let reply = keeper.call(&mut harness, op::MULTI_READ, &reads);
+    let reply = keeper.call(&mut world, op::MULTI_READ, &reads);
     let mut body = Reader::new(&reply.body);
     let headers = [(); 3].map(|()| read_multi_header(&mut body));
     assert_eq!(headers, [(op::GET_DATA, code::NO_NODE), (op::EXISTS, code::NO_NODE), (op::FILTERED_LIST, 0)]);
-    let reply = zk_client.call(&mut harness, op::MULTI_READ, &reads);
+    let reply = zk_client.call(&mut world, op::MULTI_READ, &reads);
     assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::ERROR, code::NO_NODE));
 
     for path in ["/none", "/later", "/t/b/c"] {
-        writer.call(&mut harness, op::CREATE, &create_record(path));
+        writer.call(&mut world, op::CREATE, &create_record(path));
     }
-    writer.call(&mut harness, op::SET_DATA, &set_record("/t/a"));
-    let paths: Vec<String> = watch_events(&keeper.receive(&mut harness)).into_iter().map(|event| event.2).collect();
+    writer.call(&mut world, op::SET_DATA, &set_record("/t/a"));
+    let paths: Vec<String> = watch_events(&keeper.receive(&mut world)).into_iter().map(|event| event.2).collect();
     assert_eq!(paths, ["/later", "/t/b", "/t/a"]);
-    assert_eq!(zk_client.receive(&mut harness), []);
+    assert_eq!(zk_client.receive(&mut world), []);
 }
 
 #[test]
 fn a_write_waits_for_only_one_of_many_recursive_removals() {
-    let (mut harness, mut writer) = setup();
-    let mut removers = [(); 3].map(|()| Client::new(&mut harness));
-    let zxid_before = harness.tree.zxid() as i64;
+    let (mut world, mut writer) = setup();
+    let mut removers = [(); 3].map(|()| Client::new(&mut world));
+    let zxid_before = world.machine().tree().zxid() as i64;
     let failing_multi =
         multi_record(&[(op::REMOVE_RECURSIVE, path_and_int("/t", 100)), (op::CHECK, path_and_int("/none", -1))]);
     for remover in &mut removers {
-        remover.send(&mut harness, op::MULTI, &failing_multi);
-        remover.send(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 2));
-        remover.send(&mut harness, op::CREATE, &create_record("/zookeeper/quota/t/zookeeper_stats"));
-        remover.send(&mut harness, op::EXISTS, &read_record("/t", false));
+        remover.send(&mut world, op::MULTI, &failing_multi);
+        remover.send(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/t", 2));
+        remover.send(&mut world, op::CREATE, &create_record("/zookeeper/quota/t/zookeeper_stats"));
+        remover.send(&mut world, op::EXISTS, &read_record("/t", false));
     }
-    harness.disconnect(removers[0].conn);
-    assert_eq!(writer.call(&mut harness, op::CREATE, &create_record("/w")).zxid, zxid_before + 2);
-    for _ in 0..10 {
-        harness.run_background_turn();
-        harness.run_until_idle();
-    }
+    world.disconnect(removers[0].conn);
+    assert_eq!(writer.call(&mut world, op::CREATE, &create_record("/w")).zxid, zxid_before + 2);
     for remover in &removers[1..] {
-        let errors: Vec<i32> = remover.receive(&mut harness).iter().map(|frame| frame.err).collect();
+        let errors: Vec<i32> = remover.receive(&mut world).iter().map(|frame| frame.err).collect();
         assert_eq!(errors, [code::OK, code::NOT_EMPTY, code::NO_NODE, code::OK]);
     }
 }

@@ -5,19 +5,21 @@ use std::sync::Arc;
 use md5::{Digest, Md5};
 use quorate_doors::zk::sasl::Users;
 use quorate_doors::zk::{Config, ServerStats};
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::acl::{Scheme, perm};
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::harness::Harness;
 use super::requests::{Client, Frame, parse_frames, path_record, read_record};
+use super::setup::{door, world_with_door};
+use crate::world::World;
 
-fn harness(config: Config) -> Harness {
-    let mut harness = Harness::with_shared_stats(config, Arc::new(ServerStats::new(1)), 0);
+fn world(config: Config) -> World {
+    let mut door = door(config, &Arc::new(ServerStats::new(1)), 0);
     let users = [("chris", "secret"), ("jürgen", "paß"), ("super", "all")];
     let users = users.map(|(user, password)| (user.to_owned(), password.to_owned()));
-    harness.door.set_sasl_users(Some(Arc::new(Users::new(users.into(), || 7))));
-    harness
+    door.set_sasl_users(Some(Arc::new(Users::new(users.into(), || 7))));
+    world_with_door(door, 0, OLDEST_LEVEL)
 }
 
 fn md5(bytes: &[u8]) -> String {
@@ -45,24 +47,24 @@ fn sasl_token(reply: &Frame) -> Option<String> {
 }
 
 /// Runs both steps of a login and returns the last reply. `build_response` builds the response from the challenge's nonce.
-fn login(client: &mut Client, harness: &mut Harness, build_response: impl FnOnce(&str) -> String) -> Frame {
-    let challenge = sasl_token(&client.call(harness, op::SASL, &path_record(""))).unwrap();
+fn login(client: &mut Client, world: &mut World, build_response: impl FnOnce(&str) -> String) -> Frame {
+    let challenge = sasl_token(&client.call(world, op::SASL, &path_record(""))).unwrap();
     assert!(challenge.starts_with("realm=\"zk-sasl-md5\",nonce=\""), "{challenge}");
     let nonce = challenge.split('"').nth(3).unwrap();
-    let xid = client.send(harness, op::SASL, &path_record(&build_response(nonce)));
-    let reply = client.receive(harness).pop().unwrap();
+    let xid = client.send(world, op::SASL, &path_record(&build_response(nonce)));
+    let reply = client.receive(world).pop().unwrap();
     assert_eq!((reply.xid, reply.zxid), (xid, 0));
     reply
 }
 
 #[test]
 fn a_login_needs_the_right_password() {
-    let mut harness = harness(Config::default());
+    let mut world = world(Config::default());
     for (user, password, authzid) in [("chris", "secret", None), ("jürgen", "paß", Some("jürgen"))] {
-        let mut client = Client::new(&mut harness);
-        let reply = login(&mut client, &mut harness, |nonce| digest_response(user, password, nonce, authzid));
+        let mut client = Client::new(&mut world);
+        let reply = login(&mut client, &mut world, |nonce| digest_response(user, password, nonce, authzid));
         assert!(reply.err == 0 && sasl_token(&reply).unwrap().starts_with("rspauth="), "{reply:?}");
-        let identities = client.call(&mut harness, op::WHO_AM_I, &[]).body;
+        let identities = client.call(&mut world, op::WHO_AM_I, &[]).body;
         assert!(identities.ends_with(&[&path_record("sasl")[..], &path_record(user)].concat()), "{identities:?}");
     }
     type Mutation = fn(String) -> String;
@@ -75,48 +77,48 @@ fn a_login_needs_the_right_password() {
         ("chris", "secret", |response| response + ",,"),
     ];
     for (user, password, mutate) in bad_logins {
-        let mut client = Client::new(&mut harness);
-        let reply = login(&mut client, &mut harness, |nonce| mutate(digest_response(user, password, nonce, None)));
+        let mut client = Client::new(&mut world);
+        let reply = login(&mut client, &mut world, |nonce| mutate(digest_response(user, password, nonce, None)));
         assert_eq!((reply.err, sasl_token(&reply)), (code::AUTH_FAILED, None), "{user}");
-        assert!(harness.take_output(client.conn).1, "the connection ends");
+        assert!(world.take_output(client.conn).1, "the connection ends");
     }
 }
 
 #[test]
 fn an_acl_can_name_a_sasl_user() {
-    let mut harness = harness(Config { sasl_super: Some("jürgen".into()), ..Config::default() });
-    let mut chris = Client::new(&mut harness);
-    login(&mut chris, &mut harness, |nonce| digest_response("chris", "secret", nonce, None));
+    let mut world = world(Config { sasl_super: Some("jürgen".into()), ..Config::default() });
+    let mut chris = Client::new(&mut world);
+    login(&mut chris, &mut world, |nonce| digest_response("chris", "secret", nonce, None));
     let mut record = path_record("/his");
     record.put_bytes(b"");
     record.put_i32(1);
     record.put_i32(perm::ALL);
     [&b"sasl"[..], b"chris"].iter().for_each(|text| record.put_bytes(text));
     record.put_i32(0);
-    assert_eq!(chris.call(&mut harness, op::CREATE, &record).err, 0);
-    let mut anonymous = Client::new(&mut harness);
-    assert_eq!(anonymous.call(&mut harness, op::GET_DATA, &read_record("/his", false)).err, code::NO_AUTH);
+    assert_eq!(chris.call(&mut world, op::CREATE, &record).err, 0);
+    let mut anonymous = Client::new(&mut world);
+    assert_eq!(anonymous.call(&mut world, op::GET_DATA, &read_record("/his", false)).err, code::NO_AUTH);
     for (user, password) in [("chris", "secret"), ("super", "all"), ("jürgen", "paß")] {
-        let mut client = Client::new(&mut harness);
-        login(&mut client, &mut harness, |nonce| digest_response(user, password, nonce, None));
-        assert_eq!(client.call(&mut harness, op::GET_DATA, &read_record("/his", false)).err, 0, "{user}");
+        let mut client = Client::new(&mut world);
+        login(&mut client, &mut world, |nonce| digest_response(user, password, nonce, None));
+        assert_eq!(client.call(&mut world, op::GET_DATA, &read_record("/his", false)).err, 0, "{user}");
     }
 }
 
 #[test]
 fn requests_are_rejected_until_the_client_authenticates() {
-    let mut harness = harness(Config { required_schemes: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
+    let mut world = world(Config { required_schemes: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
     for (code, record) in [(op::PING, vec![]), (op::EXISTS, read_record("/", false)), (99, vec![])] {
-        let mut client = Client::new(&mut harness);
-        client.send(&mut harness, code, &record);
-        let (output, is_closing) = harness.take_output(client.conn);
+        let mut client = Client::new(&mut world);
+        client.send(&mut world, code, &record);
+        let (output, is_closing) = world.take_output(client.conn);
         let reply = parse_frames(&output).pop().unwrap();
         assert_eq!((reply.err, reply.zxid, reply.body.len(), is_closing), (code::AUTH_REQUIRED, 0, 0, true));
     }
-    let mut client = Client::new(&mut harness);
-    login(&mut client, &mut harness, |nonce| digest_response("chris", "secret", nonce, None));
-    assert_eq!(client.call(&mut harness, op::EXISTS, &read_record("/", false)).err, 0);
-    let mut client = Client::new(&mut harness);
-    let reply = login(&mut client, &mut harness, |nonce| digest_response("chris", "no", nonce, None));
+    let mut client = Client::new(&mut world);
+    login(&mut client, &mut world, |nonce| digest_response("chris", "secret", nonce, None));
+    assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/", false)).err, 0);
+    let mut client = Client::new(&mut world);
+    let reply = login(&mut client, &mut world, |nonce| digest_response("chris", "no", nonce, None));
     assert_eq!(reply.err, code::AUTH_REQUIRED);
 }

@@ -1,62 +1,84 @@
 //! Reads that take more than one turn.
 
+use std::sync::Arc;
+
+use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_realms::tree::ops::op;
 
-use super::requests::{Client, create_record, harness, parse_frames, read_record};
+use super::requests::{Client, create_record, parse_frames, read_record, world};
+
+use crate::world::World;
+
+const CHILDREN: u8 = 100;
+
+/// Returns a node on which a listing of `/x` takes one turn for each child.
+fn world_with_slow_listing() -> World {
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    client.call(&mut world, op::CREATE, &create_record("/x"));
+    for child in 0..CHILDREN {
+        client.call(&mut world, op::CREATE, &create_record(&format!("/x/{child}")));
+    }
+    world.apply_stage.set_read_budget(1);
+    world
+}
 
 #[test]
 fn replies_and_events_wait_behind_a_long_read() {
-    let mut harness = harness();
-    let (mut first, mut second) = (Client::new(&mut harness), Client::new(&mut harness));
-    for path in ["/x", "/x/a", "/x/b"] {
-        second.call(&mut harness, op::CREATE, &create_record(path));
-    }
-    harness.visits_per_turn = Some(1);
-    let list_xid = first.send(&mut harness, op::GET_CHILDREN, &read_record("/x", true));
-    harness.run_until_idle();
-    second.call(&mut harness, op::CREATE, &create_record("/x/c"));
-    let data_xid = first.send(&mut harness, op::GET_DATA, &read_record("/x/c", false));
-    first.send_with_xid(&mut harness, -2, op::PING, &[]);
-    let relist_xid = first.send(&mut harness, op::GET_CHILDREN, &read_record("/x", false));
-    let close_xid = first.send(&mut harness, op::CLOSE_SESSION, &[]);
-    harness.run_until_idle();
-    assert_eq!(harness.take_output(first.conn), (vec![], false));
-    assert!(harness.buffered_response_bytes(first.conn) > 0, "its edge counts what it keeps");
-    while harness.run_background_turn() {}
-    let (out, is_closing) = harness.take_output(first.conn);
+    let mut world = world_with_slow_listing();
+    let account = Arc::new(MemoryAccount::new(DEFAULT_LIMIT, 1));
+    world.edge.set_account(account.clone(), 0);
+    let response_bytes = || account.usage_by_category().find(|(name, _)| *name == "responses").unwrap().1;
+    let (mut first, mut second) = (Client::new(&mut world), Client::new(&mut world));
+    let idle_bytes = response_bytes();
+    let list_xid = first.send(&mut world, op::GET_CHILDREN, &read_record("/x", true));
+    world.run_rounds(5);
+    second.send(&mut world, op::CREATE, &create_record("/x/c"));
+    world.run_rounds(5);
+    assert_eq!(second.receive(&mut world).len(), 1, "other clients do not wait");
+    let data_xid = first.send(&mut world, op::GET_DATA, &read_record("/x/c", false));
+    first.send_with_xid(&mut world, -2, op::PING, &[]);
+    let relist_xid = first.send(&mut world, op::GET_CHILDREN, &read_record("/x", false));
+    let close_xid = first.send(&mut world, op::CLOSE_SESSION, &[]);
+    world.run_rounds(20);
+    assert_eq!(world.take_output(first.conn), (vec![], false));
+    assert!(response_bytes() > idle_bytes, "the edge accounts for the queued responses");
+    world.run_until_idle();
+    let (out, is_closing) = world.take_output(first.conn);
     let replies = parse_frames(&out);
     let xids: Vec<i32> = replies.iter().map(|frame| frame.xid).collect();
     assert_eq!((xids, is_closing), (vec![list_xid, -1, data_xid, -2, relist_xid, close_xid], true));
     let counts = [&replies[0], &replies[4]].map(|frame| frame.body[3]);
-    assert_eq!(counts, [2, 3], "each shows the tree as it was when its watch was set");
+    assert_eq!(counts, [CHILDREN, CHILDREN + 1], "each shows the tree as it was when its watch was set");
     assert!(replies.windows(2).all(|second| second[0].zxid <= second[1].zxid));
-    assert_eq!(harness.buffered_response_bytes(first.conn), 0);
+    assert!(response_bytes() <= idle_bytes);
 }
 
 #[test]
 fn a_disconnect_cancels_long_reads() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    client.call(&mut harness, op::CREATE, &create_record("/x"));
-    harness.visits_per_turn = Some(1);
+    let mut world = world_with_slow_listing();
+    let mut client = Client::new(&mut world);
     for _ in 0..3 {
-        client.send(&mut harness, op::GET_CHILDREN, &read_record("/", true));
+        client.send(&mut world, op::GET_CHILDREN, &read_record("/x", true));
     }
-    harness.run_until_idle();
-    assert!(harness.run_background_turn());
-    harness.disconnect(client.conn);
-    assert!(!harness.run_background_turn());
+    world.run_rounds(10);
+    assert!(world.turn());
+    world.disconnect(client.conn);
+    world.run_rounds(10);
+    assert!(!world.turn());
 }
 
 /// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
 #[test]
 fn concurrent_lists_are_limited() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
     for _ in 0..100 {
-        client.send(&mut harness, op::GET_CHILDREN, &read_record("/", false));
+        client.send(&mut world, op::GET_CHILDREN, &read_record("/", false));
     }
-    assert!(harness.pending_read_count() <= 4, "{} at once", harness.pending_read_count());
-    harness.run_until_idle();
-    assert_eq!(parse_frames(&harness.take_output(client.conn).0).len(), 100);
+    world.turn();
+    let read_count: usize = world.local_reads.iter().map(|reads| reads.items.len()).sum();
+    assert!((1..=4).contains(&read_count), "{read_count} at once");
+    world.run_until_idle();
+    assert_eq!(parse_frames(&world.take_output(client.conn).0).len(), 100);
 }

@@ -1,28 +1,28 @@
 //! Tests that each kind of bad input gets the right response and does not affect other clients.
 
+use std::sync::Arc;
+
 use quorate_doors::watch::UNSENT_BYTES_MAX;
-use quorate_doors::zk::wire;
+use quorate_doors::zk::{Config, ServerStats, wire};
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::acl;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::{code, op};
 
 use super::requests::{
-    Client, connect_frame, create_record, harness, parse_frames, path_and_int, path_record, read_record, set_record,
+    Client, connect_frame, create_record, parse_frames, path_and_int, path_record, read_record, set_record, world,
 };
+use super::setup::{door, world_with_door};
 
 /// Sends one request in a new session. Returns the error code and whether the connection closed. Checks that a second session
 /// still works.
 fn call_in_new_session(code: i32, record: &[u8]) -> (Option<i32>, bool) {
-    let mut harness = harness();
-    let (mut client, mut other) = (Client::new(&mut harness), Client::new(&mut harness));
-    client.send(&mut harness, code, record);
-    harness.run_until_idle();
-    let (out, is_closing) = harness.take_output(client.conn);
-    assert_eq!(
-        other.call(&mut harness, op::EXISTS, &read_record("/", false)).err,
-        code::OK,
-        "the other is undisturbed"
-    );
+    let mut world = world();
+    let (mut client, mut other) = (Client::new(&mut world), Client::new(&mut world));
+    client.send(&mut world, code, record);
+    world.run_until_idle();
+    let (out, is_closing) = world.take_output(client.conn);
+    assert_eq!(other.call(&mut world, op::EXISTS, &read_record("/", false)).err, code::OK, "the other is undisturbed");
     (parse_frames(&out).first().map(|frame| frame.err), is_closing)
 }
 
@@ -59,63 +59,63 @@ fn encode_acl(entries: &[(i32, &[u8], &[u8])]) -> Vec<u8> {
 
 #[test]
 fn the_frame_size_limit_matches_zookeeper() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
     let overhead = 8 + 4 + 2 + 4 + acl::OPEN.len() + 4;
     let mut record = path_record("/a");
     record.put_bytes(&vec![b'x'; wire::DEFAULT_FRAME_MAX as usize - overhead]);
     record.extend_from_slice(acl::OPEN);
     record.put_i32(0);
     assert_eq!(record.len() + 8, 1_048_575);
-    assert_eq!(client.call(&mut harness, op::CREATE, &record).err, code::OK);
-    harness.send_bytes(client.conn, &1_048_576i32.to_be_bytes());
-    assert_eq!(harness.take_output(client.conn), (vec![], true), "one byte more is none");
+    assert_eq!(client.call(&mut world, op::CREATE, &record).err, code::OK);
+    world.send_bytes(client.conn, &1_048_576i32.to_be_bytes());
+    assert_eq!(world.take_output(client.conn), (vec![], true), "one byte more is none");
 }
 
 #[test]
 fn the_handshake_comes_first_and_only_once() {
     // A request in place of the handshake parses as an invalid handshake, or as one for an unknown session.
-    let mut harness = harness();
-    let conn = harness.connect("10.0.0.7:999".parse().unwrap());
+    let mut world = world();
+    let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
     let mut out = Vec::new();
     wire::write_frame(&mut out, |out| {
         out.put_i32(1);
         out.put_i32(op::CREATE);
         out.extend_from_slice(&create_record("/a"));
     });
-    harness.send_bytes(conn, &out);
-    harness.run_until_idle();
-    assert!(harness.take_output(conn).1);
+    world.send_bytes(conn, &out);
+    world.run_until_idle();
+    assert!(world.take_output(conn).1);
     // A second handshake parses as a request with opcode 0.
-    let client = Client::new(&mut harness);
-    harness.send_bytes(client.conn, &connect_frame(0, 0, &[0; 16]));
-    harness.run_until_idle();
-    let (out, is_closing) = harness.take_output(client.conn);
+    let client = Client::new(&mut world);
+    world.send_bytes(client.conn, &connect_frame(0, 0, &[0; 16]));
+    world.run_until_idle();
+    let (out, is_closing) = world.take_output(client.conn);
     assert_eq!((parse_frames(&out)[0].err, is_closing), (code::UNIMPLEMENTED, true));
 }
 
 #[test]
 fn timeouts_are_clamped() {
     for (requested, granted) in [(0, 4_000), (-5, 4_000), (i32::MIN, 4_000), (5_000, 5_000), (i32::MAX, 40_000)] {
-        let mut harness = harness();
-        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
+        let mut world = world();
+        let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
         let mut frame = connect_frame(0, 0, &[0; 16]);
         frame[16..20].copy_from_slice(&requested.to_be_bytes());
-        harness.send_bytes(conn, &frame);
-        harness.run_until_idle();
-        let out = harness.take_output(conn).0;
+        world.send_bytes(conn, &frame);
+        world.run_until_idle();
+        let out = world.take_output(conn).0;
         assert_eq!(i32::from_be_bytes(out[8..12].try_into().unwrap()), granted, "asked for {requested}");
     }
 }
 
 #[test]
 fn reserved_xids_work_in_ordinary_requests() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
     for xid in [-1, -2, -4, -8, 0, i32::MIN, i32::MAX] {
-        client.send_with_xid(&mut harness, xid, op::EXISTS, &read_record("/", false));
-        harness.run_until_idle();
-        let replies = client.receive(&mut harness);
+        client.send_with_xid(&mut world, xid, op::EXISTS, &read_record("/", false));
+        world.run_until_idle();
+        let replies = client.receive(&mut world);
         assert_eq!((replies.len(), replies[0].xid, replies[0].err), (1, xid, code::OK));
     }
 }
@@ -203,9 +203,9 @@ fn multis_are_not_nested_and_may_be_long() {
     }
     long_multi.extend_from_slice(&multi_header(-1, true));
     assert!(long_multi.len() + 8 <= wire::DEFAULT_FRAME_MAX as usize);
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    let reply = client.call(&mut harness, op::MULTI, &long_multi);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    let reply = client.call(&mut world, op::MULTI, &long_multi);
     assert_eq!((reply.err, reply.body.len()), (code::OK, (op_count + 1) * 9));
 }
 
@@ -221,18 +221,20 @@ fn a_hundred_thousand_watches_can_be_set_at_once() {
     }
     record.put_i32(0);
     assert!(record.len() + 8 <= wire::DEFAULT_FRAME_MAX as usize);
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    assert_eq!(client.call(&mut harness, op::SET_WATCHES, &record).err, code::OK);
-    assert_eq!(harness.door.watch_count(), count as usize);
-    harness.disconnect(client.conn);
-    assert_eq!(harness.door.watch_count(), 0, "they go with their connection");
+    let stats = Arc::new(ServerStats::new(1));
+    let mut world = world_with_door(door(Config::default(), &stats, 0), 0, OLDEST_LEVEL);
+    let mut client = Client::new(&mut world);
+    assert_eq!(client.call(&mut world, op::SET_WATCHES, &record).err, code::OK);
+    assert_eq!(stats.edge(0).watches.get(), count as u64);
+    world.disconnect(client.conn);
+    world.run_until_idle();
+    assert_eq!(stats.edge(0).watches.get(), 0, "they go with their connection");
 }
 
 #[test]
 fn a_flood_of_pings_is_subject_to_backpressure() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
     let mut flood = Vec::new();
     for _ in 0..500_000 {
         wire::write_frame(&mut flood, |out| {
@@ -240,16 +242,15 @@ fn a_flood_of_pings_is_subject_to_backpressure() {
             out.put_i32(op::PING);
         });
     }
-    harness.send_bytes(client.conn, &flood);
+    world.send_bytes(client.conn, &flood);
     let mut reply_count = 0;
-    while reply_count < 500_000 {
-        let (out, is_closing) = harness.take_output(client.conn);
-        assert!(!is_closing && !out.is_empty() && out.len() <= UNSENT_BYTES_MAX + 64, "{} bytes wait", out.len());
+    while world.turn() {
+        let out = world.take_bytes(client.conn);
+        assert!(out.len() <= UNSENT_BYTES_MAX + 64, "{} bytes were buffered", out.len());
         reply_count += parse_frames(&out).len();
-        harness.send_bytes(client.conn, &[]); // The door resumes once the client has read.
     }
     assert_eq!(reply_count, 500_000);
-    assert_eq!(client.call(&mut harness, op::SET_DATA, &set_record("/zookeeper")).err, code::OK);
+    assert_eq!(client.call(&mut world, op::SET_DATA, &set_record("/zookeeper")).err, code::OK);
 }
 
 #[test]
@@ -272,11 +273,11 @@ fn short_records_of_every_operation_are_marshalling_errors() {
     ];
     for (code, record) in records {
         for end in 0..record.len() {
-            let mut harness = harness();
-            let mut client = Client::new(&mut harness);
-            client.send(&mut harness, code, &record[..end]);
-            harness.run_until_idle();
-            let (out, is_closing) = harness.take_output(client.conn);
+            let mut world = world();
+            let mut client = Client::new(&mut world);
+            client.send(&mut world, code, &record[..end]);
+            world.run_until_idle();
+            let (out, is_closing) = world.take_output(client.conn);
             match parse_frames(&out).first().map(|frame| frame.err) {
                 Some(err) => {
                     assert_eq!((err, is_closing), (code::MARSHALLING_ERROR, false), "{code} at {end}")

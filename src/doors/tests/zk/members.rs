@@ -4,33 +4,35 @@ use quorate_base::{MemberChange, Nanos, NodeId, Verdict};
 use quorate_doors::zk::Config;
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, kind, op};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_state::{Envelope, RealmId};
 
-use super::harness::Harness;
 use super::requests::{Client, path_record, read_record};
+use super::setup::world_with;
+use crate::world::World;
 
 const TWO_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\n";
 const THREE_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.4=d:1:1:participant\n";
 
-fn harness() -> Harness {
+fn world() -> World {
     let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".to_owned());
-    let mut harness = Harness::new(Config { reconfig: true, super_digest, ..Config::default() });
-    apply_config(&mut harness, TWO_MEMBERS);
-    harness
+    let mut world = world_with(Config { reconfig: true, super_digest, ..Config::default() });
+    world.member_change_verdict = Verdict::Done;
+    apply_config(&mut world, TWO_MEMBERS);
+    world
 }
 
 /// Applies the leader's command that updates `/zookeeper/config`.
-fn apply_config(harness: &mut Harness, text: &str) {
+fn apply_config(world: &mut World, text: &str) {
     let envelope = Envelope { realm: RealmId::Tree as u8, kind: kind::CONFIG, ..Envelope::default() };
-    harness.apply_command(&Command { envelope, payload: text.as_bytes() });
+    world.apply_command(envelope, text.as_bytes());
 }
 
-fn super_client(harness: &mut Harness) -> Client {
-    let mut client = Client::new(harness);
+fn super_client(world: &mut World) -> Client {
+    let mut client = Client::new(world);
     let mut auth = vec![0; 4];
     auth.put_bytes(b"digest");
     auth.put_bytes(b"super:test");
-    assert_eq!(client.call(harness, op::AUTH, &auth).err, 0);
+    assert_eq!(client.call(world, op::AUTH, &auth).err, 0);
     client
 }
 
@@ -44,18 +46,17 @@ fn join_record() -> Vec<u8> {
 
 #[test]
 fn the_reply_contains_the_updated_configuration() {
-    let mut harness = harness();
-    let mut client = super_client(&mut harness);
-    let xid = client.send(&mut harness, op::RECONFIG, &join_record());
-    let read_xid = client.send(&mut harness, op::GET_DATA, &read_record("/zookeeper/config", false));
-    harness.run_until_idle();
-    let MemberChange::Reconfigure { from, to } = harness.complete_member_change(Verdict::Done) else { panic!() };
+    let mut world = world();
+    let mut client = super_client(&mut world);
+    let xid = client.send(&mut world, op::RECONFIG, &join_record());
+    let read_xid = client.send(&mut world, op::GET_DATA, &read_record("/zookeeper/config", false));
+    world.run_until_idle();
+    let Some(MemberChange::Reconfigure { from, to }) = world.member_changes.pop() else { panic!() };
     assert_eq!((from.len(), to.len(), to[2].node), (2, 3, NodeId(4)));
-    harness.run_until_idle();
-    assert!(client.receive(&mut harness).is_empty(), "the state does not show it yet");
-    apply_config(&mut harness, THREE_MEMBERS);
-    harness.run_until_idle();
-    let replies = client.receive(&mut harness);
+    assert!(client.receive(&mut world).is_empty(), "the state does not show it yet");
+    apply_config(&mut world, THREE_MEMBERS);
+    world.run_until_idle();
+    let replies = client.receive(&mut world);
     assert_eq!(replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(), [(xid, 0), (read_xid, 0)]);
     let data = Reader::new(&replies[0].body).bytes().unwrap().unwrap();
     assert!(data.starts_with(THREE_MEMBERS.as_bytes()) && replies[0].body == replies[1].body);
@@ -63,26 +64,23 @@ fn the_reply_contains_the_updated_configuration() {
 
 #[test]
 fn a_change_that_does_not_complete_returns_an_error() {
-    let mut harness = harness();
-    let mut client = super_client(&mut harness);
-    client.send(&mut harness, op::RECONFIG, &join_record());
-    harness.run_until_idle();
-    harness.complete_member_change(Verdict::Done);
-    harness.run_until_idle();
-    assert!(!harness.run_background_turn());
-    harness.set_now(Nanos::from_millis(5_000));
-    assert!(harness.run_background_turn());
-    harness.run_until_idle();
-    assert_eq!(client.receive(&mut harness)[0].err, code::NEW_CONFIG_NO_QUORUM);
-    assert_eq!(client.call(&mut harness, op::EXISTS, &read_record("/", false)).err, 0, "and goes on");
+    let mut world = world();
+    let mut client = super_client(&mut world);
+    client.send(&mut world, op::RECONFIG, &join_record());
+    world.run_until_idle();
+    assert_eq!(client.receive(&mut world), []);
+    world.now = Nanos::from_millis(5_000);
+    world.run_until_idle();
+    assert_eq!(client.receive(&mut world)[0].err, code::NEW_CONFIG_NO_QUORUM);
+    assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/", false)).err, 0, "and goes on");
 }
 
 #[test]
 fn changing_the_configuration_requires_permission() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    assert_eq!(client.call(&mut harness, op::RECONFIG, &join_record()).err, code::NO_AUTH);
-    let mut disabled = Harness::new(Config::default());
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    assert_eq!(client.call(&mut world, op::RECONFIG, &join_record()).err, code::NO_AUTH);
+    let mut disabled = world_with(Config::default());
     let mut client = super_client(&mut disabled);
     assert_eq!(client.call(&mut disabled, op::RECONFIG, &join_record()).err, code::RECONFIG_DISABLED);
 }

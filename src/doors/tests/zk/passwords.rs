@@ -3,48 +3,59 @@
 use std::sync::Arc;
 
 use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
-use quorate_realms::Realm;
+use quorate_realms::Machine;
 use quorate_realms::machine::LIMITS_LEVEL;
+use quorate_realms::tree::Tree;
 use quorate_realms::tree::ops::op;
+use quorate_state::snapshot::{EncodeStep, Loader};
 
-use super::harness::Harness;
 use super::local_sessions::create_ephemeral;
 use super::requests::{Client, connect_frame};
+use super::setup::{door, world_with_door};
+use crate::world::World;
 
 /// Creates a node that proposes its own password secret, derived from `index`.
-fn new_node(index: u8, local_sessions: LocalSessionMode, level: u16) -> Harness {
-    let mut harness = Harness::with_shared_stats(
-        Config { local_sessions, ..Config::default() },
-        Arc::new(ServerStats::new(2)),
-        index,
-    );
-    harness.door.propose_secret([index + 1; 32]);
-    harness.set_level(level);
-    harness
+fn new_node(index: u8, local_sessions: LocalSessionMode, level: u16) -> World {
+    let mut door = door(Config { local_sessions, ..Config::default() }, &Arc::new(ServerStats::new(2)), index);
+    door.propose_secret([index + 1; 32]);
+    world_with_door(door, index, level)
 }
 
-fn can_resume(harness: &mut Harness, session: u64, password: [u8; 16]) -> bool {
-    let conn = harness.connect("10.0.0.8:1".parse().unwrap());
-    harness.send_bytes(conn, &connect_frame(0, session, &password));
-    harness.run_until_idle();
-    let (out, is_closing) = harness.take_output(conn);
+/// Copies the replicated state through a snapshot.
+fn copy_state(from: &mut World, to: &mut World) {
+    let index = from.index;
+    let (mut encoder, mut loader) = (from.apply_stage.machine_mut().freeze(index), Loader::new(index));
+    loop {
+        match encoder.advance(1000) {
+            EncodeStep::More => {}
+            EncodeStep::Chunk(block) => _ = loader.feed(block.padded()).unwrap(),
+            EncodeStep::End => return to.apply_stage.machine_mut().install(loader.finish().unwrap()).unwrap(),
+        }
+    }
+}
+
+fn can_resume(world: &mut World, session: u64, password: [u8; 16]) -> bool {
+    let conn = world.connect_zk("10.0.0.8:1".parse().unwrap());
+    world.send_bytes(conn, &connect_frame(0, session, &password));
+    world.run_until_idle();
+    let (out, is_closing) = world.take_output(conn);
     assert_eq!(out[24..40], if is_closing { [0; 16] } else { password });
-    harness.disconnect(conn);
+    world.disconnect(conn);
     !is_closing
 }
 
 #[test]
 fn the_id_of_a_session_does_not_reveal_its_password() {
     for local_sessions in [LocalSessionMode::Off, LocalSessionMode::On, LocalSessionMode::Upgrade] {
-        let mut harness = new_node(0, local_sessions, LIMITS_LEVEL);
-        let mut owner = Client::new(&mut harness);
-        owner.call(&mut harness, op::CREATE, &create_ephemeral("/lock"));
-        let guesses = [wire::password(owner.session), Client::new(&mut harness).password];
-        assert!(!guesses.iter().any(|guess| can_resume(&mut harness, owner.session, *guess)), "{local_sessions:?}");
-        assert!(!harness.take_output(owner.conn).1, "the owner keeps its connection");
-        harness.disconnect(owner.conn);
-        assert!(!guesses.iter().any(|guess| can_resume(&mut harness, owner.session, *guess)), "{local_sessions:?}");
-        assert!(can_resume(&mut harness, owner.session, owner.password), "{local_sessions:?}");
+        let mut world = new_node(0, local_sessions, LIMITS_LEVEL);
+        let mut owner = Client::new(&mut world);
+        owner.call(&mut world, op::CREATE, &create_ephemeral("/lock"));
+        let guesses = [wire::password(owner.session), Client::new(&mut world).password];
+        assert!(!guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)), "{local_sessions:?}");
+        assert!(!world.take_output(owner.conn).1, "the owner keeps its connection");
+        world.disconnect(owner.conn);
+        assert!(!guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)), "{local_sessions:?}");
+        assert!(can_resume(&mut world, owner.session, owner.password), "{local_sessions:?}");
     }
 }
 
@@ -59,16 +70,16 @@ fn old_imported_and_new_sessions_resume_on_another_node() {
     // The second node may not have seen the new feature level yet.
     for level in [LIMITS_LEVEL - 1, LIMITS_LEVEL] {
         let mut first = new_node(0, LocalSessionMode::Off, LIMITS_LEVEL - 1);
-        first.tree.import_session(77, 10_000);
+        let mut imported = Tree::new();
+        imported.import_session(77, 10_000);
+        *first.apply_stage.machine_mut() = Machine::with_tree(imported);
         let old_client = Client::new(&mut first);
         assert_eq!(old_client.password, wire::password(old_client.session));
         first.set_level(LIMITS_LEVEL);
         let new_client = Client::new(&mut first);
 
         let mut second = new_node(1, LocalSessionMode::Off, level);
-        second.tree = first.tree;
-        second.tree.flush();
-        second.tree.rebuild().unwrap();
+        copy_state(&mut first, &mut second);
         Client::new(&mut second);
         assert!(!can_resume(&mut second, new_client.session, wire::password(new_client.session)));
         assert!(can_resume(&mut second, new_client.session, new_client.password));

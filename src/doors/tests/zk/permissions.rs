@@ -3,13 +3,13 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use quorate_base::Identity;
 use quorate_doors::zk::{Config, auth};
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::{code, op};
 
-use super::harness::Harness;
 use super::requests::{Client, Frame, path_and_int, path_record, read_record, set_record};
+use super::setup::world_with;
+use crate::world::World;
 
 const SECRET: &[u8] = b"the secret";
 const PASSWORDS: [&[u8]; 2] = [b"ann:sesame", b"eve:guessed"];
@@ -158,12 +158,11 @@ const CALLERS: [Caller; 7] = [
 ];
 
 impl Caller {
-    fn connect(&self, harness: &mut Harness) -> Client {
-        let identity = self.subject.map(|subject| Identity { subject: subject.into(), ..Identity::default() });
-        let conn = harness.connect_as("10.0.0.66:6".parse().unwrap(), identity.as_ref());
-        let mut client = Client::handshake(harness, conn);
+    fn connect(&self, world: &mut World) -> Client {
+        let conn = world.connect_zk_as("10.0.0.66:6".parse().unwrap(), self.subject);
+        let mut client = Client::handshake(world, conn);
         if let Some(password) = self.password {
-            assert_eq!(client.call(harness, op::AUTH, &auth_record(b"digest", password)).err, 0);
+            assert_eq!(client.call(world, op::AUTH, &auth_record(b"digest", password)).err, 0);
         }
         client
     }
@@ -171,19 +170,19 @@ impl Caller {
     /// Sends one request, lets Ann change the znode, and returns all frames that this client has received.
     fn try_request(&self, code: i32, record: &[u8]) -> Vec<Frame> {
         let digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".into());
-        let mut harness = Harness::new(Config { super_digest: digest, ..Config::default() });
-        let mut ann = CALLERS[4].connect(&mut harness);
+        let mut world = world_with(Config { super_digest: digest, ..Config::default() });
+        let mut ann = CALLERS[4].connect(&mut world);
         for path in ["/hers", "/hers/child"] {
-            assert_eq!(ann.call(&mut harness, op::CREATE, &create(path, None)).err, 0);
+            assert_eq!(ann.call(&mut world, op::CREATE, &create(path, None)).err, 0);
         }
-        let mut client = self.connect(&mut harness);
-        client.send(&mut harness, code, record);
-        harness.run_until_idle();
-        let mut frames = client.receive(&mut harness);
-        ann.call(&mut harness, op::SET_DATA, &set_record("/hers"));
-        ann.call(&mut harness, op::CREATE, &create("/hers/later", None));
-        ann.call(&mut harness, op::DELETE, &path_and_int("/hers/later", -1));
-        frames.extend(client.receive(&mut harness));
+        let mut client = self.connect(&mut world);
+        client.send(&mut world, code, record);
+        world.run_until_idle();
+        let mut frames = client.receive(&mut world);
+        ann.call(&mut world, op::SET_DATA, &set_record("/hers"));
+        ann.call(&mut world, op::CREATE, &create("/hers/later", None));
+        ann.call(&mut world, op::DELETE, &path_and_int("/hers/later", -1));
+        frames.extend(client.receive(&mut world));
         frames
     }
 }

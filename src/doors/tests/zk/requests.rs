@@ -4,12 +4,15 @@ use std::sync::Arc;
 
 use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
 use quorate_doors::zk::{Config, ServerStats, wire};
+use quorate_pipeline::message::EdgeOut;
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::acl;
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, kind, op};
-use quorate_state::{Command, Envelope};
+use quorate_state::Envelope;
 
-use super::harness::Harness;
+use super::setup::{door, world_with, world_with_door};
+use crate::world::World;
 
 /// A frame from the server.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,8 +30,8 @@ pub struct Client {
     pub password: [u8; 16],
 }
 
-pub fn harness() -> Harness {
-    Harness::new(Config { allowed_words: vec!["*".into()], ..Config::default() })
+pub fn world() -> World {
+    world_with(Config { allowed_words: vec!["*".into()], ..Config::default() })
 }
 
 pub fn connect_frame(last_zxid: i64, session: u64, password: &[u8; 16]) -> Vec<u8> {
@@ -62,15 +65,15 @@ pub fn parse_frames(bytes: &[u8]) -> Vec<Frame> {
 }
 
 impl Client {
-    pub fn new(harness: &mut Harness) -> Client {
-        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
-        Client::handshake(harness, conn)
+    pub fn new(world: &mut World) -> Client {
+        let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+        Client::handshake(world, conn)
     }
 
-    pub fn handshake(harness: &mut Harness, conn: ConnId) -> Client {
-        harness.send_bytes(conn, &connect_frame(0, 0, &[0; 16]));
-        harness.run_until_idle();
-        let (out, is_closing) = harness.take_output(conn);
+    pub fn handshake(world: &mut World, conn: ConnId) -> Client {
+        world.send_bytes(conn, &connect_frame(0, 0, &[0; 16]));
+        world.run_until_idle();
+        let (out, is_closing) = world.take_output(conn);
         assert!(!is_closing);
         assert_eq!(out.len(), 4 + 37);
         let session = u64::from_be_bytes(out[12..20].try_into().unwrap());
@@ -78,31 +81,31 @@ impl Client {
     }
 
     /// Sends without waiting; returns the xid.
-    pub fn send(&mut self, harness: &mut Harness, code: i32, record: &[u8]) -> i32 {
+    pub fn send(&mut self, world: &mut World, code: i32, record: &[u8]) -> i32 {
         self.xid += 1;
-        self.send_with_xid(harness, self.xid, code, record)
+        self.send_with_xid(world, self.xid, code, record)
     }
 
-    pub fn send_with_xid(&mut self, harness: &mut Harness, xid: i32, code: i32, record: &[u8]) -> i32 {
+    pub fn send_with_xid(&mut self, world: &mut World, xid: i32, code: i32, record: &[u8]) -> i32 {
         let mut out = Vec::new();
         wire::write_frame(&mut out, |out| {
             out.put_i32(xid);
             out.put_i32(code);
             out.extend_from_slice(record);
         });
-        harness.send_bytes(self.conn, &out);
+        world.send_bytes(self.conn, &out);
         xid
     }
 
-    pub fn receive(&self, harness: &mut Harness) -> Vec<Frame> {
-        parse_frames(&harness.take_output(self.conn).0)
+    pub fn receive(&self, world: &mut World) -> Vec<Frame> {
+        parse_frames(&world.take_output(self.conn).0)
     }
 
-    /// Sends a request, runs the harness until it is idle, and returns the only reply.
-    pub fn call(&mut self, harness: &mut Harness, code: i32, record: &[u8]) -> Frame {
-        let xid = self.send(harness, code, record);
-        harness.run_until_idle();
-        let mut frames = self.receive(harness);
+    /// Sends a request, runs the world until it is idle, and returns the only reply.
+    pub fn call(&mut self, world: &mut World, code: i32, record: &[u8]) -> Frame {
+        let xid = self.send(world, code, record);
+        world.run_until_idle();
+        let mut frames = self.receive(world);
         let reply = frames.pop().expect("a reply");
         assert_eq!((reply.xid, frames), (xid, vec![]));
         reply
@@ -167,19 +170,19 @@ pub fn watch_events(frames: &[Frame]) -> Vec<(i64, i32, String)> {
 
 #[test]
 fn replies_are_always_sent_in_request_order() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    client.send(&mut harness, op::CREATE, &create_record("/a"));
-    client.send(&mut harness, op::GET_DATA, &read_record("/a", false));
-    client.send_with_xid(&mut harness, -2, op::PING, &[]);
-    client.send(&mut harness, op::SET_DATA, &set_record("/a"));
-    client.send(&mut harness, op::GET_DATA, &read_record("/a", false));
-    client.send(&mut harness, op::SYNC, &path_record("/x"));
-    client.send(&mut harness, op::EXISTS, &read_record("/a", false));
-    client.send(&mut harness, op::WHO_AM_I, &[]);
-    assert!(client.receive(&mut harness).is_empty(), "the ping waits behind the write");
-    harness.run_until_idle();
-    let frames = client.receive(&mut harness);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    client.send(&mut world, op::CREATE, &create_record("/a"));
+    client.send(&mut world, op::GET_DATA, &read_record("/a", false));
+    client.send_with_xid(&mut world, -2, op::PING, &[]);
+    client.send(&mut world, op::SET_DATA, &set_record("/a"));
+    client.send(&mut world, op::GET_DATA, &read_record("/a", false));
+    client.send(&mut world, op::SYNC, &path_record("/x"));
+    client.send(&mut world, op::EXISTS, &read_record("/a", false));
+    client.send(&mut world, op::WHO_AM_I, &[]);
+    assert!(client.receive(&mut world).is_empty(), "the ping waits behind the write");
+    world.run_until_idle();
+    let frames = client.receive(&mut world);
     assert_eq!(frames.iter().map(|frame| frame.xid).collect::<Vec<_>>(), [1, 2, -2, 3, 4, 5, 6, 7]);
     assert!(frames.iter().all(|frame| frame.err == 0));
     assert_eq!(&frames[1].body[..5], b"\0\0\0\x01v", "the read sees the write before it and not the one behind");
@@ -192,81 +195,79 @@ fn replies_are_always_sent_in_request_order() {
 /// Regression: a read waited for the outcome of the preceding write, so alternating requests cost one commit each.
 #[test]
 fn reads_between_writes_are_submitted_with_the_writes() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    client.call(&mut harness, op::CREATE, &create_record("/x"));
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    client.call(&mut world, op::CREATE, &create_record("/x"));
     for _ in 0..3 {
-        client.send(&mut harness, op::GET_DATA, &read_record("/x", true));
-        client.send(&mut harness, op::SET_DATA, &set_record("/x"));
+        client.send(&mut world, op::GET_DATA, &read_record("/x", true));
+        client.send(&mut world, op::SET_DATA, &set_record("/x"));
     }
-    assert!(harness.apply(), "all three writes are in the log at once");
-    let frames = client.receive(&mut harness);
+    world.run_rounds(1);
+    let frames = client.receive(&mut world);
     let xids: Vec<_> = frames.iter().map(|frame| frame.xid).collect();
     assert_eq!(xids, [2, -1, 3, 4, -1, 5, 6, -1, 7], "each watch is set before the next write fires it");
     let version = |index: usize| Stat::read(&mut Reader::new(&frames[index].body[5..])).unwrap().version;
     assert_eq!([version(0), version(3), version(6)], [0, 1, 2]);
-    assert!(!harness.apply() && !harness.serve_reads());
+    assert!(!world.apply(), "all three writes were in the log at once");
 }
 
 #[test]
 fn an_event_comes_before_the_reply_that_caused_it() {
-    let mut harness = harness();
-    let (mut first, mut second) = (Client::new(&mut harness), Client::new(&mut harness));
-    assert_eq!(first.call(&mut harness, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
-    assert_eq!(first.call(&mut harness, op::GET_CHILDREN, &read_record("/", true)).err, 0);
-    assert_eq!(first.call(&mut harness, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
-    first.send(&mut harness, op::CREATE, &create_record("/w"));
-    harness.run_until_idle();
-    let frames = first.receive(&mut harness);
+    let mut world = world();
+    let (mut first, mut second) = (Client::new(&mut world), Client::new(&mut world));
+    assert_eq!(first.call(&mut world, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
+    assert_eq!(first.call(&mut world, op::GET_CHILDREN, &read_record("/", true)).err, 0);
+    assert_eq!(first.call(&mut world, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
+    first.send(&mut world, op::CREATE, &create_record("/w"));
+    world.run_until_idle();
+    let frames = first.receive(&mut world);
     let zxid = frames[2].zxid;
     assert_eq!(watch_events(&frames), [(zxid, 1, "/w".into()), (zxid, 4, "/".into())]);
     assert_eq!(frames[2].err, 0);
-    assert!(second.call(&mut harness, op::SET_DATA, &set_record("/w")).err == 0);
-    assert!(first.receive(&mut harness).is_empty(), "once is once");
-    first.call(&mut harness, op::GET_DATA, &read_record("/w", true));
-    first.call(&mut harness, op::GET_CHILDREN2, &read_record("/w", true));
-    second.send(&mut harness, op::DELETE, &path_and_int("/w", -1));
-    harness.run_until_idle();
-    let kinds: Vec<_> =
-        watch_events(&first.receive(&mut harness)).into_iter().map(|event| (event.1, event.2)).collect();
+    assert!(second.call(&mut world, op::SET_DATA, &set_record("/w")).err == 0);
+    assert!(first.receive(&mut world).is_empty(), "once is once");
+    first.call(&mut world, op::GET_DATA, &read_record("/w", true));
+    first.call(&mut world, op::GET_CHILDREN2, &read_record("/w", true));
+    second.send(&mut world, op::DELETE, &path_and_int("/w", -1));
+    world.run_until_idle();
+    let kinds: Vec<_> = watch_events(&first.receive(&mut world)).into_iter().map(|event| (event.1, event.2)).collect();
     assert_eq!(kinds, [(2, "/w".to_string())], "a deletion causes one event");
 }
 
 #[test]
 fn persistent_watches_stay_until_removed() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    assert_eq!(client.call(&mut harness, op::ADD_WATCH, &path_and_int("/r", 1)).body, [0; 4]);
-    assert_eq!(client.call(&mut harness, op::ADD_WATCH, &path_and_int("/p", 0)).err, 0);
-    assert_eq!(client.call(&mut harness, op::ADD_WATCH, &path_and_int("/p", 2)).err, code::MARSHALLING_ERROR);
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/r", 1)).body, [0; 4]);
+    assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 0)).err, 0);
+    assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 2)).err, code::MARSHALLING_ERROR);
     for path in ["/r", "/r/x", "/p", "/p/x"] {
-        client.send(&mut harness, op::CREATE, &create_record(path));
+        client.send(&mut world, op::CREATE, &create_record(path));
     }
-    harness.run_until_idle();
-    let kinds: Vec<_> =
-        watch_events(&client.receive(&mut harness)).into_iter().map(|event| (event.1, event.2)).collect();
+    world.run_until_idle();
+    let kinds: Vec<_> = watch_events(&client.receive(&mut world)).into_iter().map(|event| (event.1, event.2)).collect();
     let expected = [(1, "/r"), (1, "/r/x"), (1, "/p"), (4, "/p")];
     assert_eq!(kinds, expected.map(|(kind, path)| (kind, path.to_string())));
-    assert_eq!(client.call(&mut harness, op::CHECK_WATCHES, &path_and_int("/p", 1)).err, code::NO_WATCHER);
-    assert_eq!(client.call(&mut harness, op::CHECK_WATCHES, &path_and_int("/p", 4)).err, 0);
-    assert_eq!(client.call(&mut harness, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, 0);
-    assert_eq!(client.call(&mut harness, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, code::NO_WATCHER);
-    assert_eq!(client.call(&mut harness, op::REMOVE_WATCHES, &path_and_int("/r", 5)).err, 0);
-    assert_eq!(client.call(&mut harness, op::SET_DATA, &set_record("/r/x")).err, 0);
+    assert_eq!(client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 1)).err, code::NO_WATCHER);
+    assert_eq!(client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 4)).err, 0);
+    assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, 0);
+    assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, code::NO_WATCHER);
+    assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/r", 5)).err, 0);
+    assert_eq!(client.call(&mut world, op::SET_DATA, &set_record("/r/x")).err, 0);
 }
 
 #[test]
 fn events_require_read_permission() {
-    let mut harness = harness();
-    let (mut first, mut second) = (Client::new(&mut harness), Client::new(&mut harness));
+    let mut world = world();
+    let (mut first, mut second) = (Client::new(&mut world), Client::new(&mut world));
     let mut auth = Vec::new();
     auth.put_i32(0);
     auth.put_bytes(b"digest");
     auth.put_bytes(b"u:p");
-    first.send_with_xid(&mut harness, -4, op::AUTH, &auth);
-    assert_eq!(first.receive(&mut harness), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
+    first.send_with_xid(&mut world, -4, op::AUTH, &auth);
+    assert_eq!(first.receive(&mut world), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
     for client in [&mut first, &mut second] {
-        client.call(&mut harness, op::EXISTS, &read_record("/mine", true));
+        client.call(&mut world, op::EXISTS, &read_record("/mine", true));
     }
     let mut record = path_record("/mine");
     record.put_nullable(None);
@@ -275,61 +276,61 @@ fn events_require_read_permission() {
     record.put_bytes(b"auth");
     record.put_bytes(b"");
     record.put_i32(0);
-    first.send(&mut harness, op::CREATE, &record);
-    harness.run_until_idle();
-    assert_eq!(watch_events(&first.receive(&mut harness)).len(), 1);
-    assert!(second.receive(&mut harness).is_empty());
-    assert_eq!(second.call(&mut harness, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
-    let identities = first.call(&mut harness, op::WHO_AM_I, &[]).body;
+    first.send(&mut world, op::CREATE, &record);
+    world.run_until_idle();
+    assert_eq!(watch_events(&first.receive(&mut world)).len(), 1);
+    assert!(second.receive(&mut world).is_empty());
+    assert_eq!(second.call(&mut world, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
+    let identities = first.call(&mut world, op::WHO_AM_I, &[]).body;
     assert!(identities.ends_with(b"digest\0\0\0\x01u"));
 }
 
 #[test]
 fn resuming_a_session_with_its_password_closes_the_old_connection() {
-    let mut harness = harness();
-    let mut old_client = Client::new(&mut harness);
-    old_client.call(&mut harness, op::CREATE, &create_record("/a"));
-    let reattach = |harness: &mut Harness, session, password: [u8; 16], last_zxid| {
-        let conn = harness.connect("10.0.0.8:1".parse().unwrap());
-        harness.send_bytes(conn, &connect_frame(last_zxid, session, &password));
-        harness.run_until_idle();
-        (conn, harness.take_output(conn))
+    let mut world = world();
+    let mut old_client = Client::new(&mut world);
+    old_client.call(&mut world, op::CREATE, &create_record("/a"));
+    let reattach = |world: &mut World, session, password: [u8; 16], last_zxid| {
+        let conn = world.connect_zk("10.0.0.8:1".parse().unwrap());
+        world.send_bytes(conn, &connect_frame(last_zxid, session, &password));
+        world.run_until_idle();
+        (conn, world.take_output(conn))
     };
     let expired_response = {
         let mut out = Vec::new();
         wire::write_connect_response(&mut out, 0, 0, &[0; 16], true);
         out
     };
-    let (_, output) = reattach(&mut harness, old_client.session, [1; 16], 0);
+    let (_, output) = reattach(&mut world, old_client.session, [1; 16], 0);
     assert_eq!(output, (expired_response.clone(), true), "a wrong password");
     let unknown_session = old_client.session + 99;
-    let (_, output) = reattach(&mut harness, unknown_session, wire::password(unknown_session), 0);
+    let (_, output) = reattach(&mut world, unknown_session, wire::password(unknown_session), 0);
     assert_eq!(output, (expired_response, true), "an unknown session");
-    let (_, output) = reattach(&mut harness, old_client.session, wire::password(old_client.session), 1 << 40);
+    let (_, output) = reattach(&mut world, old_client.session, wire::password(old_client.session), 1 << 40);
     assert_eq!(output, (vec![], true), "a client ahead of us hears nothing");
-    let (conn, (out, is_closing)) = reattach(&mut harness, old_client.session, wire::password(old_client.session), 2);
+    let (conn, (out, is_closing)) = reattach(&mut world, old_client.session, wire::password(old_client.session), 2);
     assert_eq!((out.len(), is_closing), (41, false));
-    assert!(harness.take_output(old_client.conn).1, "the old connection ends");
-    harness.disconnect(old_client.conn);
+    assert!(world.take_output(old_client.conn).1, "the old connection ends");
+    world.disconnect(old_client.conn);
     let mut new_client = Client { conn, xid: 0, ..old_client };
-    assert_eq!(new_client.call(&mut harness, op::SET_DATA, &set_record("/a")).err, 0);
+    assert_eq!(new_client.call(&mut world, op::SET_DATA, &set_record("/a")).err, 0);
 
     // The session moves to an edge of another node.
     let mut payload = new_client.session.to_be_bytes().to_vec();
     payload.extend_from_slice(&5000i32.to_be_bytes());
     let origin = Origin::new(NodeId(2), 0, BootCount(1));
     let envelope = Envelope { realm: 2, kind: kind::ATTACH_SESSION, origin, sequence: 1, ..Envelope::default() };
-    harness.apply_command(&Command { envelope, payload: &payload });
-    assert!(harness.take_output(new_client.conn).1);
+    world.apply_command(envelope, &payload);
+    assert!(world.take_output(new_client.conn).1);
 }
 
 #[test]
 fn installing_a_snapshot_closes_all_connections() {
-    let mut harness = harness();
-    let (first, second) = (Client::new(&mut harness), Client::new(&mut harness));
-    harness.notify_snapshot();
+    let mut world = world();
+    let (first, second) = (Client::new(&mut world), Client::new(&mut world));
+    world.send_to_edge(EdgeOut::OutcomesUnknown { below_sequence: 1 });
     assert!(
-        harness.take_output(first.conn).1 && harness.take_output(second.conn).1,
+        world.take_output(first.conn).1 && world.take_output(second.conn).1,
         "their watches may have missed events"
     );
 }
@@ -338,10 +339,10 @@ fn installing_a_snapshot_closes_all_connections() {
 fn connections_per_address_are_counted_across_edges() {
     let stats = Arc::new(ServerStats::new(2));
     let config = Config { per_address_max: 2, allowed_words: vec!["*".into()], ..Config::default() };
-    let mut edges = [0, 1].map(|edge_id| Harness::with_shared_stats(config.clone(), stats.clone(), edge_id));
-    let connect = |harness: &mut Harness, from: &str| {
-        let conn = harness.connect(from.parse().unwrap());
-        (conn, harness.take_output(conn).1)
+    let mut edges = [0, 1].map(|edge_id| world_with_door(door(config.clone(), &stats, edge_id), edge_id, OLDEST_LEVEL));
+    let connect = |world: &mut World, from: &str| {
+        let conn = world.connect_zk(from.parse().unwrap());
+        (conn, world.take_output(conn).1)
     };
     assert!(!connect(&mut edges[0], "10.0.0.7:1").1);
     let (second, is_rejected) = connect(&mut edges[1], "10.0.0.7:2");
@@ -365,12 +366,12 @@ fn connections_per_address_are_counted_across_edges() {
 
 #[test]
 fn a_connection_is_listed_with_its_statistics() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    client.call(&mut harness, op::GET_CHILDREN, &read_record("/", false));
-    let conn = harness.connect("10.0.0.9:5".parse().unwrap());
-    harness.send_bytes(conn, b"cons");
-    let listing = String::from_utf8(harness.take_output(conn).0).unwrap();
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    client.call(&mut world, op::GET_CHILDREN, &read_record("/", false));
+    let conn = world.connect_zk("10.0.0.9:5".parse().unwrap());
+    world.send_bytes(conn, b"cons");
+    let listing = String::from_utf8(world.take_output(conn).0).unwrap();
     let line = format!(
         " /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
         client.session
@@ -378,20 +379,26 @@ fn a_connection_is_listed_with_its_statistics() {
     assert!(listing.starts_with(&line), "{listing}\n{line}");
 }
 
+/// Applies the leader's command that expires a session. The edge's clock does not advance, so its idle timeout has no effect.
+fn expire_session(world: &mut World, session: u64) {
+    let edge_time = std::mem::replace(&mut world.now, Nanos::from_millis(20_000));
+    let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
+    world.apply_command(envelope, &session.to_be_bytes());
+    world.now = edge_time;
+}
+
 #[test]
 fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
-    let mut harness = harness();
-    let (mut first, second) = (Client::new(&mut harness), Client::new(&mut harness));
-    first.send(&mut harness, op::CLOSE_SESSION, &[]);
-    first.send(&mut harness, op::CREATE, &create_record("/late"));
-    harness.run_until_idle();
-    let (out, is_closing) = harness.take_output(first.conn);
+    let mut world = world();
+    let (mut first, second) = (Client::new(&mut world), Client::new(&mut world));
+    first.send(&mut world, op::CLOSE_SESSION, &[]);
+    first.send(&mut world, op::CREATE, &create_record("/late"));
+    world.run_until_idle();
+    let (out, is_closing) = world.take_output(first.conn);
     let frames = parse_frames(&out);
     assert_eq!((frames.len(), frames[0].err, is_closing), (1, 0, true));
-    harness.set_now(Nanos::from_millis(20_000));
-    let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
-    harness.apply_command(&Command { envelope, payload: &second.session.to_be_bytes() });
-    assert_eq!(harness.take_output(second.conn), (vec![], true));
+    expire_session(&mut world, second.session);
+    assert_eq!(world.take_output(second.conn), (vec![], true));
 }
 
 /// Regression: if a session expired while a read and its close request were pending, the read reported the session's ephemeral
@@ -399,21 +406,19 @@ fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
 #[test]
 fn a_read_before_a_close_request_is_answered_first_or_never() {
     for expires in [false, true] {
-        let mut harness = harness();
-        let mut client = Client::new(&mut harness);
+        let mut world = world();
+        let mut client = Client::new(&mut world);
         let mut ephemeral = create_record("/own");
         ephemeral.truncate(ephemeral.len() - 4);
         ephemeral.put_i32(1);
-        client.call(&mut harness, op::CREATE, &ephemeral);
-        client.send(&mut harness, op::EXISTS, &read_record("/own", false));
-        client.send(&mut harness, op::CLOSE_SESSION, &[]);
+        client.call(&mut world, op::CREATE, &ephemeral);
+        client.send(&mut world, op::EXISTS, &read_record("/own", false));
+        client.send(&mut world, op::CLOSE_SESSION, &[]);
         if expires {
-            harness.set_now(Nanos::from_millis(20_000));
-            let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
-            harness.apply_command(&Command { envelope, payload: &client.session.to_be_bytes() });
+            expire_session(&mut world, client.session);
         }
-        harness.run_until_idle();
-        let (out, is_closing) = harness.take_output(client.conn);
+        world.run_until_idle();
+        let (out, is_closing) = world.take_output(client.conn);
         let frames: Vec<(i32, i32)> = parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
         let expected = if expires { vec![] } else { vec![(2, code::OK), (3, code::OK)] };
         assert_eq!((frames, is_closing), (expected, true));
@@ -423,42 +428,41 @@ fn a_read_before_a_close_request_is_answered_first_or_never() {
 /// Regression: the pending requests of a closed connection were counted as outstanding forever.
 #[test]
 fn requests_of_a_closed_connection_are_no_longer_outstanding() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
+    let stats = Arc::new(ServerStats::new(1));
+    let mut world = world_with_door(door(Config::default(), &stats, 0), 0, OLDEST_LEVEL);
+    let mut client = Client::new(&mut world);
     for _ in 0..3 {
-        client.send(&mut harness, op::CREATE, &create_record("/left"));
+        client.send(&mut world, op::CREATE, &create_record("/left"));
     }
-    let outstanding = |harness: &Harness| harness.door.edge_stats().outstanding.get();
-    assert_eq!(outstanding(&harness), 3);
-    harness.disconnect(client.conn);
-    assert_eq!(outstanding(&harness), 0);
+    assert_eq!(stats.edge(0).outstanding.get(), 3);
+    world.disconnect(client.conn);
+    assert_eq!(stats.edge(0).outstanding.get(), 0);
 }
 
 #[test]
 fn restored_watches_report_missed_changes() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    client.call(&mut harness, op::CREATE, &create_record("/old"));
-    let last_zxid = client.call(&mut harness, op::CREATE, &create_record("/same")).zxid;
-    client.call(&mut harness, op::SET_DATA, &set_record("/old"));
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    client.call(&mut world, op::CREATE, &create_record("/old"));
+    let last_zxid = client.call(&mut world, op::CREATE, &create_record("/same")).zxid;
+    client.call(&mut world, op::SET_DATA, &set_record("/old"));
     let mut record = Vec::new();
     record.put_i64(last_zxid);
     for paths in [&["/old", "/same"][..], &["/not"], &[], &["/keep"], &[]] {
         record.put_i32(paths.len() as i32);
         paths.iter().for_each(|path| record.put_bytes(path.as_bytes()));
     }
-    client.send_with_xid(&mut harness, -8, op::SET_WATCHES2, &record);
-    harness.run_until_idle();
-    let frames = client.receive(&mut harness);
+    client.send_with_xid(&mut world, -8, op::SET_WATCHES2, &record);
+    world.run_until_idle();
+    let frames = client.receive(&mut world);
     assert_eq!(watch_events(&frames), [(-1, 3, "/old".into())]);
     assert_eq!((frames[1].xid, frames[1].err, frames[1].body.len()), (-8, 0, 0));
-    client.send(&mut harness, op::SET_DATA, &set_record("/same"));
-    client.send(&mut harness, op::CREATE, &create_record("/not"));
-    client.send(&mut harness, op::CREATE, &create_record("/keep"));
-    client.send(&mut harness, op::CREATE, &create_record("/keep/x"));
-    harness.run_until_idle();
-    let kinds: Vec<_> =
-        watch_events(&client.receive(&mut harness)).into_iter().map(|event| (event.1, event.2)).collect();
+    client.send(&mut world, op::SET_DATA, &set_record("/same"));
+    client.send(&mut world, op::CREATE, &create_record("/not"));
+    client.send(&mut world, op::CREATE, &create_record("/keep"));
+    client.send(&mut world, op::CREATE, &create_record("/keep/x"));
+    world.run_until_idle();
+    let kinds: Vec<_> = watch_events(&client.receive(&mut world)).into_iter().map(|event| (event.1, event.2)).collect();
     assert_eq!(
         kinds,
         [(3, "/same"), (1, "/not"), (1, "/keep"), (4, "/keep")].map(|(kind, path)| (kind, path.to_string()))
@@ -468,11 +472,11 @@ fn restored_watches_report_missed_changes() {
 #[test]
 fn bad_input_gets_the_expected_response() {
     let call = |code: i32, record: &[u8]| {
-        let mut harness = harness();
-        let mut client = Client::new(&mut harness);
-        client.send(&mut harness, code, record);
-        harness.run_until_idle();
-        let (out, is_closing) = harness.take_output(client.conn);
+        let mut world = world();
+        let mut client = Client::new(&mut world);
+        client.send(&mut world, code, record);
+        world.run_until_idle();
+        let (out, is_closing) = world.take_output(client.conn);
         (parse_frames(&out).first().map(|frame| frame.err), is_closing)
     };
     for code in [op::CHECK, op::DELETE_CONTAINER, 0, 999, -10] {
@@ -500,27 +504,27 @@ fn bad_input_gets_the_expected_response() {
 #[test]
 fn a_connection_must_begin_with_a_handshake_or_a_four_letter_word() {
     for bytes in [&b"\xff\xff\xff\xff"[..], b"\0\x20\0\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x04\0\0\0\0"] {
-        let mut harness = harness();
-        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
-        harness.send_bytes(conn, bytes);
-        harness.run_until_idle();
-        assert_eq!(harness.take_output(conn), (vec![], true), "{bytes:?}");
+        let mut world = world();
+        let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+        world.send_bytes(conn, bytes);
+        world.run_until_idle();
+        assert_eq!(world.take_output(conn), (vec![], true), "{bytes:?}");
     }
 }
 
 #[test]
 fn four_letter_words_are_answered_if_allowed() {
     let run_word = |words: &str, word: &str, is_serving: bool| {
-        let mut harness = Harness::new(Config { allowed_words: vec![words.into()], ..Config::default() });
-        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
-        harness.set_serving(is_serving);
+        let mut world = world_with(Config { allowed_words: vec![words.into()], ..Config::default() });
+        let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+        world.set_serving(is_serving);
         if !is_serving {
-            harness.disconnect(conn);
+            world.disconnect(conn);
         }
-        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
-        harness.send_bytes(conn, word.as_bytes());
-        harness.run_until_idle();
-        let (out, is_closing) = harness.take_output(conn);
+        let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+        world.send_bytes(conn, word.as_bytes());
+        world.run_until_idle();
+        let (out, is_closing) = world.take_output(conn);
         assert!(is_closing, "{word} ends the connection");
         String::from_utf8(out).unwrap()
     };
@@ -538,33 +542,29 @@ fn four_letter_words_are_answered_if_allowed() {
 
 #[test]
 fn silent_clients_are_disconnected() {
-    let mut harness = harness();
-    let client = Client::new(&mut harness);
-    harness.set_now(Nanos::from_millis(9_999));
-    harness.fire_alarm(client.conn);
-    assert!(!harness.take_output(client.conn).1);
-    harness.set_now(Nanos::from_millis(10_000));
-    harness.fire_alarm(client.conn);
-    assert!(harness.take_output(client.conn).1);
+    let mut world = world();
+    let client = Client::new(&mut world);
+    world.now = Nanos::from_millis(9_999);
+    assert!(!world.take_output(client.conn).1);
+    world.now = Nanos::from_millis(10_000);
+    assert!(world.take_output(client.conn).1);
 }
 
 #[test]
 fn a_connection_outlasts_a_short_election_but_not_a_long_one() {
-    let mut harness = harness();
-    let mut client = Client::new(&mut harness);
-    let output_at = |harness: &mut Harness, conn, millis| {
-        harness.set_now(Nanos::from_millis(millis));
-        harness.fire_alarm(conn);
-        harness.take_output(conn)
+    let mut world = world();
+    let mut client = Client::new(&mut world);
+    let output_at = |world: &mut World, conn, millis| {
+        world.now = Nanos::from_millis(millis);
+        world.take_output(conn)
     };
-    harness.set_serving(false);
-    client.send_with_xid(&mut harness, -2, op::PING, &[]);
-    assert_eq!(output_at(&mut harness, client.conn, 999), (vec![], false), "no ping is answered as alive");
-    harness.set_serving(true);
-    harness.send_bytes(client.conn, &[]); // Redeliver the buffered input, as the edge stage does.
-    let (pong, is_closed) = output_at(&mut harness, client.conn, 2000);
+    world.set_serving(false);
+    client.send_with_xid(&mut world, -2, op::PING, &[]);
+    assert_eq!(output_at(&mut world, client.conn, 999), (vec![], false), "no ping is answered as alive");
+    world.set_serving(true);
+    let (pong, is_closed) = output_at(&mut world, client.conn, 2000);
     assert_eq!((pong.len(), is_closed), (20, false));
-    harness.set_serving(false);
-    assert_eq!(output_at(&mut harness, client.conn, 2999), (vec![], false));
-    assert_eq!(output_at(&mut harness, client.conn, 3000), (vec![], true));
+    world.set_serving(false);
+    assert_eq!(output_at(&mut world, client.conn, 2999), (vec![], false));
+    assert_eq!(output_at(&mut world, client.conn, 3000), (vec![], true));
 }

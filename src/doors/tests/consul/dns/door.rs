@@ -123,7 +123,7 @@ fn lookups_use_the_anonymous_token() {
     use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
     let mut world = world();
     register(&mut world);
-    let state = world.machine.catalog_view(&[quorate_realms::catalog::QUERY_STATE]);
+    let state = world.machine().catalog_view(&[quorate_realms::catalog::QUERY_STATE]);
     let resolves = |caller, name: &str, rtype| {
         let config = Config { caller, ..Config::default() };
         let lookup = question(name, rtype, None).lookup;

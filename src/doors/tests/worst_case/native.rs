@@ -1,13 +1,13 @@
 //! The most expensive requests at the native door.
 
-use quorate_base::Nanos;
+use quorate_base::{ConnId, Nanos};
 use quorate_doors::native::wire::{self, RequestKind};
 use quorate_realms::kv::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write, flag,
 };
 
-use crate::Case;
-use crate::harness::{Cost, Harness};
+use super::{Case, Harness};
+use crate::world::Cost;
 
 pub const CASES: &[Case] = &[
     Case { name: "kv: a megabyte of small puts", min_turns: 5, run: puts },
@@ -37,7 +37,7 @@ fn put(key: Vec<u8>, bytes: usize) -> Put {
     Put { key, value: vec![b'v'; bytes], ..Put::default() }
 }
 
-fn write(harness: &mut Harness, client: u32, ops: Vec<Op>) {
+fn write(harness: &mut Harness, client: ConnId, ops: Vec<Op>) {
     let body = Write { ops }.encode();
     assert!(body.len() <= wire::BODY_MAX as usize, "{} bytes", body.len());
     let reply = harness.request(client, RequestKind::Write, 1, &body);
@@ -45,7 +45,7 @@ fn write(harness: &mut Harness, client: u32, ops: Vec<Op>) {
 }
 
 /// Writes `count` keys under a prefix, each with a value of `bytes` bytes.
-fn fill(harness: &mut Harness, client: u32, prefix: &str, count: usize, bytes: usize, lease: u64) {
+fn fill(harness: &mut Harness, client: ConnId, prefix: &str, count: usize, bytes: usize, lease: u64) {
     let batch_size = (800_000 / (bytes + 100)).max(1);
     for from in (0..count).step_by(batch_size) {
         let ops = (from..count.min(from + batch_size)).map(|n| Op::Put(Put { lease, ..put(key(prefix, n), bytes) }));
@@ -57,7 +57,7 @@ fn prefix_range(name: &str) -> (Vec<u8>, Vec<u8>) {
     (format!("{name}/").into_bytes(), format!("{name}0").into_bytes())
 }
 
-fn read(harness: &mut Harness, client: u32, query: &Query) -> Vec<u8> {
+fn read(harness: &mut Harness, client: ConnId, query: &Query) -> Vec<u8> {
     harness.request(client, RequestKind::ReadLocal, 2, &query.encode())
 }
 
@@ -66,7 +66,7 @@ fn puts(harness: &mut Harness) -> Cost {
     let ops = (0..18_000 / harness.scale).map(|n| Op::Put(put(key("p", n), 1))).collect();
     harness.start_measuring();
     write(harness, client, ops);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn transactions(harness: &mut Harness) -> Cost {
@@ -83,7 +83,7 @@ fn transactions(harness: &mut Harness) -> Cost {
     };
     harness.start_measuring();
     write(harness, client, vec![txn(0)]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn wide_transaction(harness: &mut Harness) -> Cost {
@@ -98,7 +98,7 @@ fn wide_transaction(harness: &mut Harness) -> Cost {
     let node = Node { compares: vec![compare; 100], then, ..Node::default() };
     harness.start_measuring();
     write(harness, client, vec![Op::Txn(Txn { nodes: vec![node] })]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn touches(harness: &mut Harness) -> Cost {
@@ -107,7 +107,7 @@ fn touches(harness: &mut Harness) -> Cost {
     let touch = Put { key: b"large".to_vec(), flags: flag::KEEP_VALUE, ..Put::default() };
     harness.start_measuring();
     write(harness, client, vec![Op::Put(touch); 400 / harness.scale]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn sorted_range(harness: &mut Harness) -> Cost {
@@ -116,7 +116,7 @@ fn sorted_range(harness: &mut Harness) -> Cost {
     let (key, end) = prefix_range("s");
     harness.start_measuring();
     read(harness, client, &Query::Range(Range { key, end, sort: Sort::Value, ..Range::default() }));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn sorted_in_transaction(harness: &mut Harness) -> Cost {
@@ -127,7 +127,7 @@ fn sorted_in_transaction(harness: &mut Harness) -> Cost {
     let node = Node { then: vec![range; 10], ..Node::default() };
     harness.start_measuring();
     write(harness, client, vec![Op::Txn(Txn { nodes: vec![node] })]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn long_keys(harness: &mut Harness) -> Cost {
@@ -141,7 +141,7 @@ fn long_keys(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     let flags = flag::COUNT_ONLY;
     read(harness, client, &Query::Range(Range { key, end, flags, ..Range::default() }));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn delete_prefix(harness: &mut Harness) -> Cost {
@@ -150,7 +150,7 @@ fn delete_prefix(harness: &mut Harness) -> Cost {
     let (key, end) = prefix_range("d");
     harness.start_measuring();
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: flag::PREV_KV })]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn delete_large(harness: &mut Harness) -> Cost {
@@ -159,7 +159,7 @@ fn delete_large(harness: &mut Harness) -> Cost {
     let (key, end) = prefix_range("d");
     harness.start_measuring();
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: 0 })]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn compaction(harness: &mut Harness) -> Cost {
@@ -169,8 +169,8 @@ fn compaction(harness: &mut Harness) -> Cost {
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: 0 })]);
     harness.start_measuring();
     write(harness, client, vec![Op::Compact { revision: 100_000 / harness.scale as u64 }]);
-    harness.wait(Nanos(1));
-    harness.cost.clone()
+    harness.world.run_timers(Nanos(1));
+    harness.world.cost.clone()
 }
 
 fn revocation(harness: &mut Harness) -> Cost {
@@ -179,7 +179,7 @@ fn revocation(harness: &mut Harness) -> Cost {
     fill(harness, client, "r", 100_000 / harness.scale, 10, 7);
     harness.start_measuring();
     write(harness, client, vec![Op::Revoke { lease: 7 }]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn lease_lists(harness: &mut Harness) -> Cost {
@@ -192,7 +192,7 @@ fn lease_lists(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     read(harness, client, &Query::Leases { after: 0 });
     read(harness, client, &Query::Lease { lease: 7, keys: true, from: Vec::new() });
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn history(harness: &mut Harness) -> Cost {
@@ -204,7 +204,7 @@ fn history(harness: &mut Harness) -> Cost {
     read(harness, client, &Query::HistoryQuery(query("h")));
     harness.request(client, RequestKind::Watch, 9, &query("h").encode());
     harness.request(client, RequestKind::Watch, 10, &query("nothing").encode());
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn ranges(harness: &mut Harness) -> Cost {
@@ -220,11 +220,11 @@ fn ranges(harness: &mut Harness) -> Cost {
     }
     harness.start_measuring();
     harness.send(client, &frames);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 /// Connects clients with as many watches as the door accepts, all on the same range.
-fn watchers(harness: &mut Harness, clients: usize) -> Vec<u32> {
+fn watchers(harness: &mut Harness, clients: usize) -> Vec<quorate_base::ConnId> {
     let watch_body = HistoryQuery { key: b"w".to_vec(), end: vec![0], ..HistoryQuery::default() }.encode();
     let watch = |harness: &mut Harness| {
         let client = harness.connect_native();
@@ -243,12 +243,12 @@ fn watches(harness: &mut Harness) -> Cost {
     let client = harness.connect_native();
     harness.start_measuring();
     write(harness, client, vec![Op::Put(put(b"w".to_vec(), 100))]);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn disconnect_watchers(harness: &mut Harness) -> Cost {
     let clients = watchers(harness, 2);
     harness.start_measuring();
     clients.into_iter().for_each(|client| harness.disconnect(client));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }

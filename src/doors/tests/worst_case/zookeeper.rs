@@ -1,13 +1,13 @@
 //! The most expensive requests at the ZooKeeper door.
 
-use quorate_base::Nanos;
+use quorate_base::{ConnId, Nanos};
 use quorate_doors::zk;
 use quorate_realms::tree::acl;
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
 
-use crate::Case;
-use crate::harness::{Cost, Harness};
+use super::{Case, Harness};
+use crate::world::Cost;
 
 pub const CASES: &[Case] = &[
     Case { name: "zk: a multi of creates", min_turns: 5, run: creates },
@@ -31,7 +31,7 @@ pub const CASES: &[Case] = &[
 /// The maximum record size in these tests, which leaves space for the frame header.
 const FRAME_MAX: usize = 1_040_000;
 
-fn open(harness: &mut Harness) -> u32 {
+fn open(harness: &mut Harness) -> ConnId {
     let client = harness.connect(zk::PLAIN_LISTENER);
     let mut hello = Vec::new();
     hello.put_i32(0);
@@ -51,7 +51,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a request. Returns the reply's error code and body.
-fn call(harness: &mut Harness, client: u32, code: i32, record: &[u8]) -> (i32, Vec<u8>) {
+fn call(harness: &mut Harness, client: ConnId, code: i32, record: &[u8]) -> (i32, Vec<u8>) {
     let mut body = Vec::new();
     body.put_i32(1);
     body.put_i32(code);
@@ -61,7 +61,7 @@ fn call(harness: &mut Harness, client: u32, code: i32, record: &[u8]) -> (i32, V
     (i32::from_be_bytes(reply[16..20].try_into().unwrap()), reply[20..].to_vec())
 }
 
-fn call_ok(harness: &mut Harness, client: u32, code: i32, record: &[u8]) {
+fn call_ok(harness: &mut Harness, client: ConnId, code: i32, record: &[u8]) {
     assert_eq!(call(harness, client, code, record).0, 0);
 }
 
@@ -108,7 +108,7 @@ fn finish_multi(mut record: Vec<u8>) -> Vec<u8> {
 }
 
 /// Creates `count` children of `parent`, and the parent itself if it does not exist.
-fn fill(harness: &mut Harness, client: u32, parent: &str, count: usize, flags: i32) {
+fn fill(harness: &mut Harness, client: ConnId, parent: &str, count: usize, flags: i32) {
     call(harness, client, op::CREATE, &create(parent.as_bytes(), b"", acl::OPEN, 0));
     for from in (0..count).step_by(10_000) {
         let create_op = |n| create(format!("{parent}/{n:06}").as_bytes(), b"", acl::OPEN, flags);
@@ -123,7 +123,7 @@ fn creates(harness: &mut Harness) -> Cost {
     let record = finish_multi(multi(op::CREATE, (0..15_000 / harness.scale).map(create_op)));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn checks(harness: &mut Harness) -> Cost {
@@ -132,7 +132,7 @@ fn checks(harness: &mut Harness) -> Cost {
     record.extend(multi(op::CHECK, std::iter::once(path_with_int(b"/no", -1))));
     harness.start_measuring();
     call(harness, client, op::MULTI, &finish_multi(record));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn rolled_back_multi(harness: &mut Harness) -> Cost {
@@ -142,7 +142,7 @@ fn rolled_back_multi(harness: &mut Harness) -> Cost {
     record.extend(multi(op::CHECK, std::iter::once(path_with_int(b"/no", -1))));
     harness.start_measuring();
     call(harness, client, op::MULTI, &finish_multi(record));
-    let cost = harness.cost.clone();
+    let cost = harness.world.cost.clone();
     assert_eq!(call(harness, client, op::EXISTS, &path_with_watch(b"/00000", false)).0, -101, "it was taken back");
     cost
 }
@@ -154,7 +154,7 @@ fn heavy_parent(harness: &mut Harness) -> Cost {
     let record = finish_multi(multi(op::CREATE, (0..2_000 / harness.scale).map(create_op)));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 /// Encodes an ACL with `entries` entries, each for a different IP address.
@@ -174,7 +174,7 @@ fn long_acl(harness: &mut Harness) -> Cost {
     let record = create(b"/a", b"", &ip_acl(40_000 / harness.scale), 0);
     harness.start_measuring();
     call(harness, client, op::CREATE, &record);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn long_acls(harness: &mut Harness) -> Cost {
@@ -200,7 +200,7 @@ fn long_acls(harness: &mut Harness) -> Cost {
     call_ok(harness, other, op::EXISTS, &path_with_watch(b"/a", true));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn children(harness: &mut Harness) -> Cost {
@@ -209,7 +209,7 @@ fn children(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     let (err, names) = call(harness, client, op::GET_CHILDREN2, &path_with_watch(b"/c", false));
     assert_eq!((err, names.len()), (0, 4 + 100_000 / harness.scale * 10 + 68));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn all_children(harness: &mut Harness) -> Cost {
@@ -220,7 +220,7 @@ fn all_children(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     let (err, count) = call(harness, client, op::GET_ALL_CHILDREN_NUMBER, &record);
     assert_eq!((err, count), (0, (100_000 / harness.scale as i32).to_be_bytes().to_vec()));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn quota(harness: &mut Harness) -> Cost {
@@ -232,7 +232,7 @@ fn quota(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     let stats = create(b"/zookeeper/quota/c/zookeeper_stats", b"count=0,bytes=0", acl::OPEN, 0);
     call_ok(harness, client, op::CREATE, &stats);
-    let cost = harness.cost.clone();
+    let cost = harness.world.cost.clone();
     let data = call(harness, client, op::GET_DATA, &path_with_watch(b"/zookeeper/quota/c/zookeeper_stats", false)).1;
     let expected = format!("count={},bytes=0", 100_000 / harness.scale + 1);
     assert!(data[4..].starts_with(expected.as_bytes()), "{}", String::from_utf8_lossy(&data));
@@ -247,7 +247,7 @@ fn ephemerals(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     let (err, paths) = call(harness, client, op::GET_EPHEMERALS, &record);
     assert_eq!((err, paths.len()), (0, 4 + 100_000 / harness.scale * 13));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn close(harness: &mut Harness) -> Cost {
@@ -256,7 +256,7 @@ fn close(harness: &mut Harness) -> Cost {
     call_ok(harness, other, op::GET_CHILDREN, &path_with_watch(b"/e", true));
     harness.start_measuring();
     call(harness, client, op::CLOSE_SESSION, b"");
-    let cost = harness.cost.clone();
+    let cost = harness.world.cost.clone();
     let (err, names) = call(harness, other, op::GET_CHILDREN, &path_with_watch(b"/e", false));
     assert_eq!((err, names), (0, vec![0; 4]));
     cost
@@ -270,7 +270,7 @@ fn reads(harness: &mut Harness) -> Cost {
     record.extend(multi(op::GET_CHILDREN, (0..20).map(|_| path_with_watch(b"/c", false))));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI_READ, &finish_multi(record));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn set_watches(harness: &mut Harness) -> Cost {
@@ -285,7 +285,7 @@ fn set_watches(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     call_ok(harness, client, op::SET_WATCHES, &record);
     harness.disconnect(client);
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn many_watchers(harness: &mut Harness) -> Cost {
@@ -296,7 +296,7 @@ fn many_watchers(harness: &mut Harness) -> Cost {
     let client = open(harness);
     harness.start_measuring();
     call_ok(harness, client, op::CREATE, &create(b"/h", b"", acl::OPEN, 0));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn deep_path(harness: &mut Harness) -> Cost {
@@ -310,7 +310,7 @@ fn deep_path(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     path.extend_from_slice(b"/b");
     call_ok(harness, client, op::CREATE, &create(&path, b"", acl::OPEN, 0));
-    harness.cost.clone()
+    harness.world.cost.clone()
 }
 
 fn ttl_nodes(harness: &mut Harness) -> Cost {
@@ -325,7 +325,7 @@ fn ttl_nodes(harness: &mut Harness) -> Cost {
         call_ok(harness, client, op::MULTI, &finish_multi(multi(op::CREATE_TTL, (from..from + 10_000).map(create_op))));
     }
     harness.start_measuring();
-    harness.wait(Nanos::from_millis(30_000));
-    harness.wait(Nanos::from_millis(35_000));
-    harness.cost.clone()
+    harness.world.run_timers(Nanos::from_millis(30_000));
+    harness.world.run_timers(Nanos::from_millis(35_000));
+    harness.world.cost.clone()
 }

@@ -1,0 +1,43 @@
+//! The CPU time and the number of turns that the stages take.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+#[derive(Clone, Debug, Default)]
+pub struct Cost {
+    /// The number of apply and edge turns that ended with work remaining.
+    pub turns: usize,
+    /// The longest and the total CPU time for each kind of call, in milliseconds.
+    calls: BTreeMap<&'static str, (f64, f64)>,
+}
+
+impl Cost {
+    pub fn measure<T>(&mut self, name: &'static str, call: impl FnOnce() -> T) -> T {
+        let started_at = thread_cpu_ms();
+        let result = call();
+        let elapsed = thread_cpu_ms() - started_at;
+        let (longest, total) = self.calls.entry(name).or_default();
+        *longest = longest.max(elapsed);
+        *total += elapsed;
+        result
+    }
+
+    pub fn longest_ms(&self) -> f64 {
+        self.calls.values().map(|(longest, _)| *longest).fold(0.0, f64::max)
+    }
+}
+
+impl fmt::Display for Cost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:7.2} ms in {:5} turns;", self.longest_ms(), self.turns)?;
+        self.calls.iter().try_for_each(|(name, (longest, total))| write!(f, " {name} {longest:.2} of {total:.1}"))
+    }
+}
+
+/// The CPU time of this thread, which excludes other work on the machine.
+fn thread_cpu_ms() -> f64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is a valid `timespec` that outlives the call.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
+    time.tv_sec as f64 * 1e3 + time.tv_nsec as f64 * 1e-6
+}

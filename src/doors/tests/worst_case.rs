@@ -1,0 +1,117 @@
+//! Tests the most expensive valid requests of the native and ZooKeeper doors. No request may block its event loop for long.
+//!
+//! The edge and apply stages take turns as on a server, and each call is measured. The ignored test checks their CPU time, which
+//! needs an optimized build: `cargo test --release -p quorate-door-tests worst_case -- --ignored --nocapture`. The default test runs
+//! smaller versions of the same requests, and counts the turns that they take.
+
+mod native;
+mod zookeeper;
+
+use quorate_base::ConnId;
+use quorate_base::ports::Listener;
+use quorate_doors::native::wire::{self, Hello, RequestKind};
+use quorate_doors::zk;
+use quorate_pipeline::account::MemoryAccount;
+
+use crate::world::{Cost, World};
+
+/// The maximum number of bytes that the kernel delivers at a time.
+const RECEIVE_BYTES: usize = 8 << 10;
+
+/// A leader whose clients wait for each response.
+struct Harness {
+    world: World,
+    /// The factor by which the cases are scaled down.
+    scale: usize,
+}
+
+impl Harness {
+    fn new(scale: usize) -> Harness {
+        let config = zk::Config { per_address_max: 0, allowed_words: vec!["*".into()], ..zk::Config::default() };
+        let mut world = crate::zk::setup::world_with(config);
+        world.edge.set_account(MemoryAccount::new(1 << 30, 1).into(), 0);
+        world.become_leader();
+        Harness { world, scale }
+    }
+
+    fn connect(&mut self, listener: Listener) -> ConnId {
+        self.world.connect_to(self.world.unused_slot(), listener)
+    }
+
+    fn connect_native(&mut self) -> ConnId {
+        let client = self.connect(quorate_doors::native::LISTENER);
+        self.request(client, RequestKind::Hello, 0, &Hello::default().encode());
+        client
+    }
+
+    /// Sends a frame of the native protocol, and returns what the client receives.
+    fn request(&mut self, client: ConnId, kind: RequestKind, request_id: u64, body: &[u8]) -> Vec<u8> {
+        let mut frame = Vec::new();
+        wire::put_frame(&mut frame, kind as u8, request_id, body);
+        self.send(client, &frame)
+    }
+
+    /// Sends bytes, and returns what the client receives in response. Discards its earlier input, such as watch events.
+    fn send(&mut self, client: ConnId, bytes: &[u8]) -> Vec<u8> {
+        self.world.take_bytes(client);
+        bytes.chunks(RECEIVE_BYTES).for_each(|bytes| self.world.send_bytes(client, bytes));
+        self.world.run_until_idle();
+        self.world.take_bytes(client)
+    }
+
+    fn disconnect(&mut self, client: ConnId) {
+        self.world.disconnect(client);
+        self.world.run_until_idle();
+    }
+
+    fn start_measuring(&mut self) {
+        self.world.cost = Cost::default();
+    }
+}
+
+/// A test case that sets up its data and then measures one request or disconnect.
+struct Case {
+    name: &'static str,
+    /// The minimum number of turns that the case must take in the scaled-down test.
+    min_turns: usize,
+    run: fn(&mut Harness) -> Cost,
+}
+
+fn cases() -> impl Iterator<Item = &'static Case> {
+    let name_filter = std::env::var("QUORATE_CASE").unwrap_or_default();
+    native::CASES.iter().chain(zookeeper::CASES).filter(move |case| case.name.contains(&name_filter))
+}
+
+#[test]
+fn long_requests_are_split_into_many_turns() {
+    let mut failures = Vec::new();
+    for case in cases() {
+        let cost = (case.run)(&mut Harness::new(10));
+        if cost.turns < case.min_turns {
+            failures.push(format!("{}: {} turns, not {}", case.name, cost.turns, case.min_turns));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// The CPU time limit for one call, in milliseconds. It allows for noise such as cache misses and page faults.
+const CALL_MS: f64 = 10.0;
+
+/// The higher limit for `COPYING_CASES`, which copy a response of tens of megabytes in one call.
+const COPY_MS: f64 = 40.0;
+const COPYING_CASES: [&str; 2] =
+    ["kv: a transaction with ranges, compares and deletions", "kv: a transaction that sorts a folder by value"];
+
+#[test]
+#[ignore = "needs an optimized build"]
+fn no_request_holds_a_loop_for_long() {
+    let mut failures = Vec::new();
+    for case in cases() {
+        let cost = (case.run)(&mut Harness::new(1));
+        println!("{:60} {cost}", case.name);
+        if cost.longest_ms() > if COPYING_CASES.contains(&case.name) { COPY_MS } else { CALL_MS } {
+            failures.push(case.name);
+        }
+    }
+    assert!(failures.is_empty(), "too long at a time: {failures:#?}");
+}
