@@ -17,6 +17,7 @@ mod recover;
 mod scan;
 pub mod snapshot;
 pub mod superblock;
+#[cfg(any(test, feature = "testing"))]
 pub mod test_disk;
 
 pub use batch::{BATCH_HEADER_BYTES, BATCH_MAX, Batch, BatchBuilder, BatchError, BatchHeader, flag};

@@ -8,6 +8,8 @@ mod paging;
 mod persistence;
 mod read_views;
 pub mod reads;
+#[cfg(any(test, feature = "testing"))]
+mod testing;
 mod timers;
 mod transfers;
 

@@ -8,6 +8,7 @@ mod admin;
 mod connections;
 mod counters;
 mod doors;
+#[cfg(any(test, feature = "testing"))]
 pub mod harness;
 mod limits;
 

@@ -5,6 +5,7 @@
 //! when all earlier batches are durable too. A truncation or log reset waits for all in-flight writes and then for the superblock
 //! write. Until then, the freed space is not reused. A failed log write is fatal, so the stage reports it and stops.
 
+#[cfg(any(test, feature = "testing"))]
 pub mod harness;
 mod in_flight;
 mod ops;

@@ -16,6 +16,7 @@ mod import;
 mod lease;
 mod limits;
 mod maintenance;
+#[cfg(any(test, feature = "testing"))]
 pub mod model;
 pub mod move_state;
 mod permissions;

@@ -17,6 +17,7 @@ mod export;
 pub mod import;
 pub mod jute;
 pub mod keeper;
+#[cfg(any(test, feature = "testing"))]
 pub mod model;
 pub mod multi;
 mod node;
