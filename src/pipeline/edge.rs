@@ -8,8 +8,8 @@ mod admin;
 mod connections;
 mod counters;
 mod doors;
-#[cfg(any(test, feature = "testing"))]
-pub mod harness;
+#[cfg(test)]
+mod harness;
 mod limits;
 
 use std::sync::Arc;

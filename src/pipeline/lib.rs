@@ -21,7 +21,7 @@ pub mod account;
 pub mod apply;
 pub mod channel;
 pub mod checkpoints;
-pub mod deferred_reads;
+mod deferred_reads;
 pub mod edge;
 pub mod layout;
 pub mod loop_stages;

@@ -453,8 +453,14 @@ fn operators_see_the_most_expensive_clients() {
 fn send_read_responses(fixture: &mut Fixture, slot: u32, count: usize, bytes: usize) {
     (0..count as u64).for_each(|n| fixture.receive(slot, &frame(RequestKind::ReadLocal, n, &get(b"k"))));
     fixture.turn();
+    let reads = fixture.apply.try_recv().unwrap();
+    respond(fixture, &reads, bytes);
+}
+
+/// Acts as the apply stage: answers each of `reads` with `bytes` bytes.
+fn respond(fixture: &mut Fixture, reads: &crate::message::Reads, bytes: usize) {
     let mut message = ReadResponses::default();
-    for item in fixture.apply.try_recv().unwrap().items {
+    for item in &reads.items {
         message.bytes.resize(message.bytes.len() + bytes, 7);
         message.items.push((item.tag, message.bytes.len() as u32));
     }
@@ -531,7 +537,7 @@ fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
     let (reads, abandoned) = (fixture.apply.try_recv().unwrap(), fixture.edge.abandoned_reads());
     let abandoned_flags = || reads.items.iter().map(|item| abandoned.contains(item.tag as u32)).collect::<Vec<_>>();
     assert_eq!(abandoned_flags(), [[true; 20], [false; 20]].concat());
-    fixture.harness.serve_reads(&quorate_realms::Machine::new(), &reads);
+    respond(&mut fixture, &reads, 16);
     fixture.turn();
     assert_eq!(abandoned_flags(), [false; 40]);
 }
