@@ -344,7 +344,6 @@ impl World {
     /// Runs one turn of the apply stage. Returns true if it has more work.
     fn apply_turn(&mut self) -> bool {
         let mut has_more_work = self.cost.measure("apply", || self.apply_stage.turn(self.now)).has_more_work;
-        self.cost.turns += usize::from(has_more_work);
         while let Some(report) = self.channels.apply_reports.try_recv() {
             match report {
                 ApplyOut::TimerCommands { count, commands } => {
@@ -355,6 +354,7 @@ impl World {
                 _ => {}
             }
         }
+        self.cost.turns += usize::from(has_more_work);
         has_more_work
     }
 

@@ -167,8 +167,11 @@ fn compaction(harness: &mut Harness) -> Cost {
     fill(harness, client, "c", 100_000 / harness.scale, 100, 0);
     let (key, end) = prefix_range("c");
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: 0 })]);
+    // A later write lets the compaction free the deletions too, which cost the most.
+    fill(harness, client, "d", 1, 1, 0);
     harness.start_measuring();
-    write(harness, client, vec![Op::Compact { revision: 100_000 / harness.scale as u64 }]);
+    let revision = harness.world.machine().kv().revision();
+    write(harness, client, vec![Op::Compact { revision }]);
     harness.world.run_timers(Nanos(1));
     harness.world.cost.clone()
 }
