@@ -1,4 +1,4 @@
-//! Attacks by removed members that still know the cluster secret (`--strangers`). These impostors forward admin commands signed
+//! Attacks by removed members that still know the cluster secret (`--outsiders`). These impostors forward admin commands signed
 //! with their old directory keys, impersonate current members, and send forged configurations.
 
 use std::collections::BTreeMap;

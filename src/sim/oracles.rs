@@ -276,7 +276,7 @@ impl Oracles {
         {
             bail!("5: node {node_id} replaced the committed batch {}", view.retained_commit);
         }
-        // A base replaces the batches below it only after the superblock records the base (`--realms`, seed 333).
+        // A base replaces the batches below it only after the superblock records the base (`--native`, seed 333).
         view.retained_commit = view.retained_commit.max(replica.durable_base().min(Index(self.committed.len() as u64)));
         while let Some(&(chain, _)) = self.committed.get(view.retained_commit.0 as usize)
             && view.retained_commit < replica.durable()

@@ -1,4 +1,4 @@
-//! Outsiders are non-members that connect to the peer ports and pose as members (`--strangers`). Some are former members, and
+//! Outsiders are non-members that connect to the peer ports and pose as members (`--outsiders`). Some are former members, and
 //! some use a member's id with another incarnation. They send random replica messages with arbitrary epochs. For outsiders that
 //! know the cluster secret, see `impostors`.
 //!

@@ -116,7 +116,7 @@ stats! {
     consul_blocking_replies,
     consul_expired,
     consul_probes,
-    /// For ZooKeeper clients in `--realms`: responses, watch events, removed container and TTL znodes, and failed multis.
+    /// For ZooKeeper clients in `--native`: responses, watch events, removed container and TTL znodes, and failed multis.
     zk_replies,
     zk_events,
     nodes_reaped,

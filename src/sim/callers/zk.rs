@@ -1,4 +1,4 @@
-//! The ZooKeeper workload of `--realms`. It sends all kinds of requests and checks each response and event against the log.
+//! The ZooKeeper workload of `--native`. It sends all kinds of requests and checks each response and event against the log.
 
 use std::collections::BTreeMap;
 

@@ -27,21 +27,21 @@ pub struct Args {
     pub sessions: bool,
     /// Run worlds with clients of the native door.
     #[arg(long, conflicts_with = "sessions")]
-    pub realms: bool,
+    pub native: bool,
     /// Run worlds with clients of the etcd door.
-    #[arg(long, conflicts_with_all = ["sessions", "realms"])]
+    #[arg(long, conflicts_with_all = ["sessions", "native"])]
     pub etcd: bool,
     /// Run worlds with clients of the Consul door.
-    #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd"])]
+    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd"])]
     pub consul: bool,
     /// Run worlds with clients of the native door, on machines with several cores.
-    #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul"])]
+    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd", "consul"])]
     pub cores: bool,
     /// Run worlds with unauthenticated peers that try to impersonate members.
-    #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul", "cores"])]
-    pub strangers: bool,
+    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd", "consul", "cores"])]
+    pub outsiders: bool,
     /// Run worlds in which clients of all doors use each node from the moment it starts.
-    #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul", "cores", "strangers"])]
+    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd", "consul", "cores", "outsiders"])]
     pub first_seconds: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
@@ -93,11 +93,11 @@ impl Args {
     fn scenario(&self) -> Scenario {
         let flags = [
             (self.sessions, Scenario::Sessions),
-            (self.realms, Scenario::Realms),
+            (self.native, Scenario::Realms),
             (self.etcd, Scenario::Etcd),
             (self.consul, Scenario::Consul),
             (self.cores, Scenario::Cores),
-            (self.strangers, Scenario::Outsiders),
+            (self.outsiders, Scenario::Outsiders),
             (self.first_seconds, Scenario::FirstSeconds),
         ];
         flags.into_iter().find_map(|(is_set, scenario)| is_set.then_some(scenario)).unwrap_or_default()
@@ -150,11 +150,11 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult, Stri
         let flag = match scenario {
             Scenario::Plain => "",
             Scenario::Sessions => " --sessions",
-            Scenario::Realms => " --realms",
+            Scenario::Realms => " --native",
             Scenario::Etcd => " --etcd",
             Scenario::Consul => " --consul",
             Scenario::Cores => " --cores",
-            Scenario::Outsiders => " --strangers",
+            Scenario::Outsiders => " --outsiders",
             Scenario::FirstSeconds => " --first-seconds",
         };
         println!("seed {seed} failed: {failure}\n  quorate-sim{flag} --seed {seed} --trace");
