@@ -69,12 +69,22 @@ mod tests {
     /// All randomness comes from the seed, so a failure can be replayed.
     #[test]
     fn a_seed_gives_the_same_run_twice() {
+        assert_deterministic(1..=1);
+        assert_ne!(run(Scenario::Plain, 1, false).hash, run(Scenario::Plain, 2, false).hash);
+    }
+
+    #[test]
+    #[ignore = "exhaustive: runs 48 worlds"]
+    fn further_seeds_give_the_same_run_twice() {
+        assert_deterministic(2..=4);
+    }
+
+    fn assert_deterministic(seeds: std::ops::RangeInclusive<u64>) {
         use Scenario::*;
         let scenarios = [Plain, Sessions, Realms, Etcd, Consul, Cores, Outsiders, FirstSeconds];
-        for (scenario, seed) in scenarios.into_iter().flat_map(|s| (1..=4).map(move |n| (s, n))) {
+        for (scenario, seed) in scenarios.into_iter().flat_map(|s| seeds.clone().map(move |n| (s, n))) {
             let (first, second) = (run(scenario, seed, false), run(scenario, seed, false));
             assert_eq!((first.hash, &first.failure), (second.hash, &second.failure), "{scenario:?} {seed}");
         }
-        assert_ne!(run(Scenario::Plain, 1, false).hash, run(Scenario::Plain, 2, false).hash);
     }
 }

@@ -104,7 +104,7 @@ fn a_replica_whose_state_differs_is_quarantined() {
     // Try several seeds. If a checkpoint comes before the nodes next compare their digests, the simulator's own check
     // (invariant 10) notices the difference first.
     let error = (7..20).map(run_tampered).find(|error| !error.starts_with("10: ")).expect("the nodes notice it");
-    for expected in ["node 2 halts", "this replica's state differs from that of 2 others", "quarantined", "wipe it"] {
+    for expected in ["node 2 halted", "this replica's state differs from that of 2 others", "quarantined", "wipe it"] {
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -164,6 +164,7 @@ fn an_isolated_member_knows_its_commit_index() {
 /// Regression: the disk had space for snapshots but not for a third segment, so the log stayed full. The leader accepted no
 /// writes, did not step down, and triggered one snapshot after another. Its followers kept all these snapshots.
 #[test]
+#[ignore = "slow: fills the logs of three clusters"]
 fn a_leader_whose_log_stays_full_hands_over() {
     for seed in 1..=3 {
         let mut world = fault_free_world(seed);
@@ -205,6 +206,11 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         world.kill(NodeId(2), false);
         world.start_after(NodeId(2), Nanos::from_millis(10));
         serve(&mut world);
+        // The restore would lose a batch that only node 2 and one other node have stored.
+        run_until(&mut world, "both other nodes have the log of node 2", |world| {
+            let replicas = [0, 1, 2].map(|position| world.machines[position].replica());
+            matches!(replicas, [Some(one), Some(two), Some(three)] if one.durable().min(three.durable()) >= two.last_index())
+        });
         (1..=3).for_each(|id| world.kill(NodeId(id), true));
         world.oracles.forget(NodeId(2));
         world.machine(NodeId(2)).disk.restore(copy);

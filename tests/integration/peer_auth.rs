@@ -61,7 +61,7 @@ fn a_removed_member_cannot_remove_others() {
     cluster.set_step("asking as node 3");
     for page in ["order DELETE /member/2", "node"] {
         let rejected = query_as(&removed_dir, page);
-        assert!(rejected["error"].as_str().is_some_and(|error| error.contains("only members")), "{rejected}");
+        assert!(rejected["error"].as_str().is_some_and(|error| error.contains("only to members")), "{rejected}");
     }
     assert_eq!(members_of(&cluster, 1).len(), 2);
     let log = cluster.node(1).log();

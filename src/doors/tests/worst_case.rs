@@ -103,7 +103,7 @@ const COPYING_CASES: [&str; 2] =
     ["kv: a transaction with ranges, compares and deletions", "kv: a transaction that sorts a folder by value"];
 
 #[test]
-#[ignore = "needs an optimized build"]
+#[ignore = "manual: measures time, so it needs `cargo test --release`"]
 fn no_request_holds_a_loop_for_long() {
     let mut failures = Vec::new();
     for case in cases() {

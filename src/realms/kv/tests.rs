@@ -305,10 +305,10 @@ fn lease_expiry_deletes_attached_keys() {
         due_commands.iter().map(|(_, payload)| u64::from_le_bytes(payload[..8].try_into().unwrap())).collect();
     assert_eq!(expiring, [8, generated_id]);
     kv.poll_due_commands(Nanos::from_millis(15_000), 10, &mut due_commands);
-    assert_eq!((due_commands[2].0, &due_commands[2].1[..]), (EXPIRE, &7u64.to_le_bytes()[..]));
+    assert_eq!((due_commands[2].0, &due_commands[2].1[..8]), (EXPIRE, &7u64.to_le_bytes()[..]));
     assert!(!kv.keep_alive(7, Nanos::from_millis(15_000)), "too late");
     let mut effects = Effects::new(true);
-    apply_kind(&mut kv, EXPIRE, &7u64.to_le_bytes(), &mut effects);
+    apply_kind(&mut kv, EXPIRE, &due_commands[2].1, &mut effects);
     assert_eq!(kv.revision(), 3);
     assert_eq!(
         EventGroup::decode_all(&effects.changes).map(|group| (group.revision, group.event_count)).collect::<Vec<_>>(),

@@ -150,7 +150,13 @@ fn new_leader_keeps_the_snapshot_it_is_loading() {
     node.on_message(Nanos(2), NODE_1, offer);
     node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
-    node.promise.on_hard_state_saved(&HardState { vote: Some(node.member_id()), ..node.hard_state() });
+    let epoch = Epoch(node.promised().0 + 1);
+    node.advance_epoch(Nanos(5), epoch);
+    node.promise.vote_for(Nanos(5), node.member_id());
+    node.promise.on_hard_state_saved(&node.hard_state());
+    let ballot =
+        crate::election::Ballot { epoch, responses: vec![], lost_index: None, resolve_only: false, transfer: false };
+    node.state = crate::core::State::Candidate(ballot);
     node.become_leader(Nanos(5));
     assert!(!node.poll_effects().any(|effect| matches!(effect, Effect::DiscardSnapshot(_))));
     node.on_snapshot_loaded(Nanos(6), base);
