@@ -1,6 +1,6 @@
 //! Membership and leadership changes that clients may request at any node. The leader executes them and reports the result.
 
-use crate::NodeId;
+use crate::{Member, NodeId};
 
 /// A member, for clients that need to know its address and whether it votes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,6 +157,7 @@ impl MemberChange {
         let (&[kind, node], address) = bytes.split_first_chunk::<2>()?;
         let (node, address) = (NodeId(node), std::str::from_utf8(address).ok()?.to_owned());
         Some(match kind {
+            0 | 1 | 3 if !Member::is_valid_address(&address) => return None,
             0 | 1 => MemberChange::Add { node, address, is_voter: kind == 0 },
             2 => MemberChange::Promote { node },
             3 => MemberChange::UpdateAddress { node, address },
@@ -186,6 +187,8 @@ mod tests {
             assert_eq!(MemberChange::decode(&change.encode()), Some(change));
         }
         assert_eq!(MemberChange::decode(&[7, 1]), None);
+        let address = "10.0.0.7:23:80".to_owned();
+        assert_eq!(MemberChange::decode(&MemberChange::UpdateAddress { node, address }.encode()), None);
         assert_eq!(MemberChange::decode(&[KIND_RECONFIGURE, 0, 1, 7]), None);
         assert!(VERDICTS.iter().all(|verdict| Verdict::from_byte(*verdict as u8) == Some(*verdict)));
     }

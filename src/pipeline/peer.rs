@@ -391,10 +391,7 @@ impl Peers {
                 "waiting for node {id} at {address}; a new cluster starts once all its founding members run"
             );
         }
-        // Redial immediately after a loss, because "connection refused" then shows that the process is gone.
-        let dial_at = if was_up { now } else { now.plus(link.backoff) };
-        link.backoff = if was_up { REDIAL_DELAY } else { Nanos((link.backoff.0 * 2).min(REDIAL_DELAY_MAX.0)) };
-        link.state = LinkState::Down { dial_at };
+        link.schedule_redial(now);
         link.outbox.clear();
         link.in_flight = false;
         if was_up || refused {

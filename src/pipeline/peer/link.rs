@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use quorate_base::{ConnId, Fingerprint, Nanos, host_of};
 use quorate_replica::{Hello, Msg};
 
-use super::REDIAL_DELAY;
+use super::{REDIAL_DELAY, REDIAL_DELAY_MAX};
 
 /// The connection that this node dials, and on which it sends.
 #[derive(Debug)]
@@ -20,6 +20,8 @@ pub struct Link {
     /// The buffer that is not in flight.
     pub spare_buffer: Vec<u8>,
     pub backoff: Nanos,
+    /// The earliest time for the next dial after the loss of an established connection.
+    pub next_quick_redial: Nanos,
     /// The peer has connected to this node but is not in its configuration. The link exists while that peer is connected. Without
     /// it, a node that missed a membership change could not respond to the new members and would never learn of them.
     pub is_non_member: bool,
@@ -41,11 +43,28 @@ impl Link {
             in_flight: false,
             spare_buffer: Vec::new(),
             backoff: REDIAL_DELAY,
+            next_quick_redial: Nanos(0),
             is_non_member: false,
             recipient: None,
             has_sent_address: false,
             handshake: None,
         }
+    }
+
+    /// Takes the link down after a failed dial or a lost connection, and sets the time of the next dial.
+    pub fn schedule_redial(&mut self, now: Nanos) {
+        let dial_at;
+        if matches!(self.state, LinkState::Up(_)) {
+            // Redial at once, because "connection refused" then shows that the process is gone. Limit the rate, or a peer that
+            // closes each connection after the handshake would keep both nodes busy.
+            dial_at = now.max(self.next_quick_redial);
+            self.next_quick_redial = dial_at.plus(REDIAL_DELAY);
+            self.backoff = REDIAL_DELAY;
+        } else {
+            dial_at = now.plus(self.backoff);
+            self.backoff = Nanos(2 * self.backoff.0).min(REDIAL_DELAY_MAX);
+        }
+        self.state = LinkState::Down { dial_at };
     }
 
     /// Whether this link may carry `msg`. `links_seen` is the number of `PeerOut::Up` events that the order stage had seen when
@@ -91,6 +110,21 @@ impl LinkState {
         match self {
             LinkState::Up(conn) | LinkState::Authenticating { conn, .. } => Some(conn),
             _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_of_two_quick_losses_redials_at_once() {
+        let (mut link, now) = (Link::new("a:1".into(), Nanos(0)), Nanos::from_millis(1000));
+        for dial_at in [now, now.plus(REDIAL_DELAY)] {
+            link.state = LinkState::Up(ConnId { slot: 0, generation: 0 });
+            link.schedule_redial(now);
+            assert_eq!(link.state, LinkState::Down { dial_at });
         }
     }
 }
