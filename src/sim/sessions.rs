@@ -116,7 +116,7 @@ impl SessionClients {
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.clients.len()
     }
 

@@ -150,7 +150,7 @@ impl World {
         let swarm = SessionClients::random_swarm(&mut rng);
         let session_clients = SessionClients::new(&mut rng, &swarm);
         let mut world = World::from_swarm(seed, swarm, rng);
-        for index in 0..session_clients.len() {
+        for index in 0..session_clients.client_count() {
             world.net.start(session_client_id(index));
             world.schedule(Nanos::from_millis(300), Event::SessionClient(index));
         }

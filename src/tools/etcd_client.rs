@@ -56,7 +56,7 @@ impl EtcdClient {
     }
 
     fn send(&mut self, bytes: &[u8]) -> Result<()> {
-        self.socket.write_all(bytes).with_context(|| format!("{}", self.endpoint))
+        self.socket.write_all(bytes).with_context(|| self.endpoint.to_string())
     }
 
     /// Makes a gRPC call and passes each response message to `on_message`.

@@ -23,8 +23,8 @@ pub fn format_bytes(count: u64) -> String {
     let (mut value, mut unit) = (count as f64, 0);
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value = value / 1024.0;
-        unit = unit + 1;
+        value /= 1024.0;
+        unit += 1;
     }
     let digits = usize::from(value < 10.0 && unit > 0);
     format!("{value:.digits$} {}", UNITS[unit])

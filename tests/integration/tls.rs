@@ -143,9 +143,9 @@ fn check_doors_with_tls(runtime: &str) {
     check_x509_acls(ann_session, ZkClient::connect_with(address, Some(&trusted.client_config(Some(&bob)))).unwrap());
 
     silent.set_read_timeout(Some(TIMEOUT)).unwrap();
-    match silent.read(&mut [0; 64]) {
-        Ok(_) => {} // A TLS alert, or EOF.
-        Err(e) => assert_eq!(e.kind(), ErrorKind::ConnectionReset, "a silent connection is still open"),
+    // The node may send a TLS alert before it closes the connection.
+    if let Err(error) = silent.read_to_end(&mut Vec::new()) {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "a silent connection is still open");
     }
 }
 

@@ -246,7 +246,7 @@ impl CallRunner {
     fn next_server(&mut self) -> Step {
         let count = self.calls.queue[0].datacenter.servers.len();
         self.server = (self.server + 1) % count;
-        self.failure_count = self.failure_count + 1;
+        self.failure_count += 1;
         self.calls.queue[0].datacenter.preferred_server.store(self.server, Ordering::Relaxed);
         match self.failure_count < count && (self.calls.is_read_only || self.idle_time.is_none()) {
             true => self.connect(),

@@ -209,7 +209,7 @@ pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) ->
                 break;
             }
             taken_bytes = length;
-            count = count + 1;
+            count += 1;
         }
         let commands = Arc::new(start[..taken_bytes].to_vec());
         proposals.push(Proposal { origin, first_sequence: next_sequence, count, commands, arrived_at });

@@ -36,7 +36,7 @@ impl Order {
     }
 
     pub(super) fn begin_receiving(&mut self, base: Base) {
-        self.transfers.attempt = self.transfers.attempt + 1;
+        self.transfers.attempt += 1;
         self.transfers.receiving = Some(base.index);
         self.channels.apply.0.send_or_queue(ApplyIn::ReceiveDelta(Some((self.transfers.attempt, base))));
     }

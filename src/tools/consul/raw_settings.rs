@@ -104,7 +104,7 @@ impl RawSettings {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let is_default = text == key.default || text == "-1";
             match key.effect {
-                Effect::Set(setter) => setter(settings, &value).with_context(|| format!("{name}"))?,
+                Effect::Set(setter) => setter(settings, &value).with_context(|| name.to_string())?,
                 Effect::Unsupported(hint) if !is_default => {
                     warnings.push(format!("{name} has no effect: {hint}"));
                 }

@@ -134,7 +134,7 @@ fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<T
             EtcdClient::connect(&server.address, tls, user.as_ref().map(|(name, password)| (&name[..], &password[..])))
                 .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(context)));
         match result {
-            Ok(_) => return Database::open(file).with_context(|| format!("{}", server.url())),
+            Ok(_) => return Database::open(file).with_context(|| server.url().to_string()),
             Err(error) => failures.push(format!("{error:#}")),
         }
     }

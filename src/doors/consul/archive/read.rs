@@ -112,7 +112,7 @@ impl ArchiveReader {
                 Some(_) if rest.is_empty() => break,
                 Some((name, remaining, _)) => {
                     let (part, tail) = rest.split_at(rest.len().min(*remaining as usize));
-                    *remaining = *remaining - part.len() as u64;
+                    *remaining -= part.len() as u64;
                     rest = tail;
                     self.hasher.update(part);
                     match &**name {

@@ -94,7 +94,7 @@ impl Restore {
                 Some(_) if rest.is_empty() => return Ok(RestoreStep::NeedInput),
                 Some(remaining) => {
                     let (part, tail) = rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining as usize));
-                    *remaining = *remaining - part.len() as u64;
+                    *remaining -= part.len() as u64;
                     *rest = tail;
                     self.reader.feed(part).map_err(server_error)?;
                 }

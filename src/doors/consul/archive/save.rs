@@ -128,7 +128,7 @@ impl ArchiveCursor {
                 remaining -= 1;
                 put_record(out, state, *table, &key.to_vec(), record);
             }
-            self.table = self.table + 1;
+            self.table += 1;
             self.next_key = Vec::new();
         }
         if let Some(setting) = state.autopilot_config() {

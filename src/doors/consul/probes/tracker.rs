@@ -128,12 +128,12 @@ impl CheckTracker {
     /// Applies the thresholds for consecutive results. Returns `None` until one is reached.
     fn apply_thresholds<'a>(&mut self, status: &'a str) -> Option<&'a str> {
         if status != CRITICAL {
-            self.successes = self.successes + 1;
+            self.successes += 1;
             self.failures = 0;
             return (self.successes >= self.plan.success_threshold).then_some(status);
         }
         self.successes = 0;
-        self.failures = self.failures + 1;
+        self.failures += 1;
         match self.failures {
             failures if failures >= self.plan.critical_threshold => Some(status),
             failures if failures >= self.plan.warning_threshold => Some("warning"),
