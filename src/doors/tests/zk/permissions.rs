@@ -32,6 +32,9 @@ impl io::Write for LogCapture {
 impl LogCapture {
     /// Runs `f` and returns its log output.
     fn capture(f: impl FnOnce()) -> String {
+        // `tracing` caches for all threads whether a log line is enabled. Without a global subscriber, a parallel test that reaches
+        // the line first would disable it for this thread too.
+        _ = tracing::subscriber::set_global_default(tracing_subscriber::fmt().with_writer(std::io::sink).finish());
         let log = LogCapture::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
