@@ -288,6 +288,7 @@ impl Peers {
                 // older connections, even if an invalid message followed the hello.
                 if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
                     self.unauthenticated.remove(*conn);
+                    self.redial_if_restarted(now, from, inbound.boot, net);
                     self.close_older_connections(from, net);
                 }
                 match result {

@@ -17,6 +17,7 @@ use super::{INCARNATIONS_MAX, PeerOut, Peers, members};
 #[derive(Debug, Default)]
 pub struct Inbound {
     pub sender: Option<MemberId>,
+    pub boot: BootCount,
     /// The verified key of the peer's data directory.
     pub key: Option<Fingerprint>,
     pub address: Option<IpAddr>,
@@ -77,6 +78,7 @@ impl Peers {
                 hello.address = hello.address.map(|announced| members::effective_address(announced, inbound.address));
                 self.admit(&hello, key)?;
                 inbound.sender = Some(hello.from);
+                inbound.boot = hello.peer_state.boot;
                 inbound.key = key;
                 hello.from
             }
@@ -138,6 +140,19 @@ impl Peers {
     /// The boot count of this member's newest connection. A connection with a lower count is rejected.
     pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
         self.latest_connections.iter().find(|(sender, ..)| *sender == member).map(|(_, (boot, _), _)| *boot)
+    }
+
+    /// Replaces the link to a member that has restarted without closing its connections, as after a power loss. The old link would
+    /// lose all messages until it times out, and with them the keep-alives of sessions.
+    pub(super) fn redial_if_restarted(&mut self, now: Nanos, from: MemberId, boot: BootCount, net: &mut impl Net) {
+        let has_stale_inbound = self.inbounds.values().any(|old| old.sender == Some(from) && old.boot < boot);
+        if has_stale_inbound
+            && !self.is_non_member(from)
+            && let Some(conn) = self.links.get(&from.id).and_then(|link| link.state.conn())
+        {
+            net.close(conn);
+            self.on_link_lost(now, from.id, false);
+        }
     }
 
     /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer

@@ -360,6 +360,26 @@ fn a_new_link_forwards_no_commands_until_order_has_seen_it() {
     }
 }
 
+/// Regression: a follower sent keep-alives on a dead link to a leader that had restarted after a power loss.
+#[test]
+fn the_link_to_a_member_is_replaced_when_the_member_restarts() {
+    let (mut peers, _events, mut net) = setup(64);
+    peers.register_keys(2);
+    peers.keys.clear();
+    peers.update_links(Nanos(1), vec![(NodeId(2), "127.0.0.1:9".into())], &mut net);
+    peers.activate_link(NodeId(2), conn(0), Vec::new());
+    let impostor = MemberId { incarnation: Incarnation(9), ..member_id(2) };
+    let cases = [(impostor, 1, true), (impostor, 2, true), (member_id(2), 1, true), (member_id(2), 2, false)];
+    for (slot, (from, boot, is_link_up)) in (1..).zip(cases) {
+        let mut bytes = Vec::new();
+        let hello = Hello::decode(&mut &hello(2, slot.into())[..]).unwrap().unwrap();
+        Hello { from, peer_state: PeerState { boot: BootCount(boot), ..PEER_STATE }, ..hello }.encode(&mut bytes);
+        peers.accept(&mut net, conn(slot));
+        peers.receive(&mut net, conn(slot), &bytes);
+        assert_eq!(peers.is_link_up(NodeId(2)), is_link_up, "boot {boot} of {from:?}");
+    }
+}
+
 /// As in etcd, a certificate that the same CA issued for another host is not valid for this member.
 #[test]
 fn a_certificate_authenticates_the_member_whose_host_it_names() {
