@@ -16,6 +16,9 @@ pub use quorate_realms::catalog::rules::{Access, Resource};
 pub use crate::config::AclMode;
 pub use crate::request::Permission;
 
+/// A larger JSON body is parsed only if the caller has some permission that the request could use.
+pub const UNCHECKED_BODY_MAX: usize = 8 << 10;
+
 /// Whether the client has sent a valid token other than the anonymous one.
 pub fn has_own_token(request: &Request, config: &Config, state: &State) -> bool {
     config.acl_mode != AclMode::Off
@@ -44,6 +47,17 @@ pub fn authorize<'a>(
         // The other agent routes apply to the server itself.
         Resource::Agent => context.require(resource, access, context.local_name())?,
         Resource::Event if access == Access::ToWrite => context.require(resource, access, request.key())?,
+        Resource::Public => {}
+        _ if access == Access::ToWrite
+            && request.body.len() > UNCHECKED_BODY_MAX
+            && request.route.path != "/v1/kv/" =>
+        {
+            // A transaction may consist of reads.
+            let access = if request.route.path == "/v1/txn" { Access::ToRead } else { access };
+            if !context.authorizer.allows_any(access) {
+                return Err(ApiError::new(403, "Permission denied"));
+            }
+        }
         _ => {}
     }
     Ok(context)

@@ -87,6 +87,11 @@ impl Authorizer<'_> {
         }) || self.rules().filter(is_below).any(|rule| rule.level.allows(Access::ToRead))
     }
 
+    /// Returns false only if the caller has this access to no resource at all.
+    pub fn allows_any(&self, access: Access) -> bool {
+        self.caller.is_none_or(|caller| caller.default_allow) || self.rules().any(|rule| rule.level.allows(access))
+    }
+
     pub fn has_filtered(&self) -> bool {
         self.has_filtered.get()
     }

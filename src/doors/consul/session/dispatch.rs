@@ -168,12 +168,11 @@ impl Session {
             Some(state) => permissions::authorize(&request, &edge.config, cx.cluster_view(), state),
             None => Ok(Context::new(&edge.config, cx.cluster_view())),
         };
+        let is_write = matches!(action, Action::Refresh(_) | Action::Write(_));
         let context = match authorized {
             Ok(context) => context,
-            // Retry before rejecting, because the local state may lack a token that was just created through another node.
-            Err(error)
-                if !request.is_retry && (error.text == ACL_NOT_FOUND || matches!(action, Action::Refresh(_))) =>
-            {
+            // Retry before rejecting, because the local state may lack a token or a rule that was just created through another node.
+            Err(error) if !request.is_retry && (error.text == ACL_NOT_FOUND || is_write) => {
                 return self.retry_linearizable(cx, request);
             }
             Err(error) => return self.reject(cx, &error),

@@ -101,6 +101,18 @@ fn a_role_with_too_many_identities_is_rejected() {
 }
 
 #[test]
+fn a_large_body_is_not_parsed_for_a_caller_without_permissions() {
+    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
+    let conn = connect(&mut world, 1);
+    let invalid_json = "x".repeat(10_000);
+    for path in ["catalog/register", "txn", "agent/service/register"] {
+        assert_eq!(call(&mut world, conn, &format!("PUT /v1/{path}"), &invalid_json).0, 403, "{path}");
+        assert_eq!(call(&mut world, conn, &format!("PUT /v1/{path}?token=root"), &invalid_json).0, 400, "{path}");
+    }
+}
+
+#[test]
 fn a_denied_write_does_not_enter_the_log() {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
     let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
