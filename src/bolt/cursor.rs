@@ -88,10 +88,7 @@ impl<'a, S: Source> Cursor<'a, S> {
         let Element { key, value, is_bucket, .. } = self.current.clone();
         let (key, value) = (&page.bytes[key], &page.bytes[value]);
         let result = if is_bucket { Err(InvalidRecord::Bucket) } else { decode(key, value) };
-        match result {
-            Ok(record) => Ok(Some(record)),
-            Err(reason) => Err(self.corruption(page.id, Corruption::Record(key.to_vec(), reason))),
-        }
+        result.map(Some).map_err(|reason| self.corruption(page.id, Corruption::Record(key.to_vec(), reason)))
     }
 
     /// Descends into the nested bucket that `next` has just returned. Skips the rest of the current bucket.

@@ -1,4 +1,4 @@
-//! The errors in reading a database file.
+//! The errors that can occur while a database file is read.
 
 use std::io;
 

@@ -108,15 +108,15 @@ impl Meta {
         if checksum != fnv1a(body).to_le_bytes() {
             return Err(InvalidMeta::Checksum);
         }
-        let mut read = || {
+        let mut decode_fields = || {
             let page_size = take_u32(&mut rest)?;
-            take_u32(&mut rest)?;
+            take_u32(&mut rest)?; // The flags.
             let root = take_u64(&mut rest)?;
-            take_u64(&mut rest)?;
+            take_u64(&mut rest)?; // The root bucket's sequence.
             let (freelist, page_count) = (take_u64(&mut rest)?, take_u64(&mut rest)?);
             Some(Meta { page_size, root, freelist, page_count, txid: take_u64(&mut rest)? })
         };
-        let meta = read().ok_or(InvalidMeta::Missing)?;
+        let meta = decode_fields().ok_or(InvalidMeta::Missing)?;
         // Accept the page sizes that bbolt probes for: 1 KiB to 16 MiB.
         let is_valid_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
         if is_valid_size { Ok(meta) } else { Err(InvalidMeta::PageSize) }

@@ -54,7 +54,8 @@ impl Page {
         }
         let start = HEADER_BYTES + ELEMENT_BYTES * self.next_index;
         let element = self.decode_element(start).ok_or(Corruption::MalformedElement(self.next_index))?;
-        (self.next_index, self.key_offset) = (self.next_index + 1, element.value.end);
+        self.next_index += 1;
+        self.key_offset = element.value.end;
         Ok(Some(element))
     }
 

@@ -56,13 +56,13 @@ impl<S: Source> Database<S> {
     pub fn validate(&mut self) -> Result<u64, Error> {
         let mut key_count = 0;
         let mut visited = PageSet::new(self.meta.page_count);
-        let mut pending = VecDeque::from([(ROOT_NAME.to_vec(), self.root_value().to_vec(), 0)]);
-        while let Some((name, value, page)) = pending.pop_front() {
+        let mut bucket_queue = VecDeque::from([(ROOT_NAME.to_vec(), self.root_value().to_vec(), 0)]);
+        while let Some((name, value, page)) = bucket_queue.pop_front() {
             let mut cursor = Cursor::new(self, &name, &value, page, visited)?;
             while let Some(entry) = cursor.next()? {
                 if entry.is_bucket {
                     let (name, value) = (entry.key.to_vec(), entry.value.to_vec());
-                    pending.push_back((name, value, cursor.page_id()));
+                    bucket_queue.push_back((name, value, cursor.page_id()));
                 } else {
                     key_count += 1;
                 }
@@ -120,25 +120,20 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
             Err(error) => Err(Error::Read { offset, length: META_BYTES, error }),
         }
     };
-    let first = read(0)?;
-    let mut second = Err(InvalidMeta::Missing);
-    match first {
-        Ok(meta) => second = read(u64::from(meta.page_size))?,
-        // The offset of the second meta page is the page size, which is unknown without the first meta page. Try all sizes.
-        Err(_) => {
-            for size in (10..=24).map(|bits| 1 << bits) {
-                second = read(size)?.and_then(|meta| {
-                    if u64::from(meta.page_size) == size { Ok(meta) } else { Err(InvalidMeta::PageSize) }
-                });
-                if second.is_ok() {
-                    break;
-                }
-            }
+    // The offset of the second meta page is the page size.
+    let error = match read(0)? {
+        Ok(first) => {
+            return Ok(read(first.page_size.into())?.ok().filter(|second| second.txid >= first.txid).unwrap_or(first));
+        }
+        Err(error) => error,
+    };
+    // The page size is unknown without the first meta page, so try all sizes.
+    for page_size in (10..=24).map(|bits| 1 << bits) {
+        if let Ok(second) = read(page_size)?
+            && u64::from(second.page_size) == page_size
+        {
+            return Ok(second);
         }
     }
-    match (first, second) {
-        (Ok(first), Ok(second)) => Ok(if first.txid > second.txid { first } else { second }),
-        (Ok(meta), Err(_)) | (Err(_), Ok(meta)) => Ok(meta),
-        (Err(error), Err(_)) => Err(Error::NotEtcdFile(error)),
-    }
+    Err(Error::NotEtcdFile(error))
 }

@@ -11,7 +11,7 @@
 //! alarm            AlarmMember: empty                                               `AlarmMember`
 //! cluster          field name: versions, as text                                    `Cluster`
 //! members          id, hexadecimal: JSON                                            `Member`
-//! members_removed  id, hexadecimal: "removed"                                       `decode_removed`
+//! members_removed  id, hexadecimal: "removed"
 //! ```
 //!
 //! `quorate_wire::etcd` defines `Lease`, `User`, `Role` and `AlarmMember`. etcd stores revisions and ids as i64, but they are
@@ -23,7 +23,7 @@ mod settings;
 pub use change::{Change, Revision};
 use quorate_wire::etcd::{Lease, Role, User};
 use quorate_wire::protobuf::Message;
-pub use settings::{Auth, Cluster, Member, Meta, decode_removed, encode_removed};
+pub use settings::{Auth, Cluster, Member, Meta};
 
 use crate::InvalidRecord;
 

@@ -27,6 +27,15 @@ fn load_fixture(file: &[u8]) -> Vec<u8> {
 
 type Buckets = Vec<(String, Vec<Pair>)>;
 
+/// Encodes a change as an entry of the bucket `key`.
+pub fn to_pair(change: &Change<'_>) -> Pair {
+    let (mut key, mut value) = Pair::default();
+    change.put_key(&mut key);
+    change.put_value(&mut value);
+    assert_eq!(value.len(), change.value_len());
+    (key, value)
+}
+
 /// Reads the entries of all top-level buckets. Does not descend into nested buckets.
 fn read_buckets(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
     let mut names = Vec::new();
@@ -97,12 +106,12 @@ fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32
         while entries.next_record(|key, value| meta.read_entry(key, value))?.is_some() {}
     }
     let compact_revision = meta.compact_revision();
-    let (mut latest, mut last_revision) = (LatestRevisions::default(), compact_revision.unwrap_or(0).max(1));
+    let (mut latest_revisions, mut last_revision) = (LatestRevisions::default(), compact_revision.unwrap_or(0).max(1));
     if let Some(mut changes) = database.bucket(KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
             last_revision = last_revision.max(change.revision.main);
             if revision.is_none_or(|revision| change.revision.main <= revision) {
-                latest.add(&change);
+                latest_revisions.add(&change);
             }
         }
     }
@@ -110,7 +119,7 @@ fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32
     let mut hash = HashKv::new(compact_revision, revision);
     if let Some(mut changes) = database.bucket(KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
-            hash.add(&change, || latest.contains(&change));
+            hash.add(&change, || latest_revisions.contains(&change));
         }
     }
     Ok((hash.finish(), revision, compact_revision))

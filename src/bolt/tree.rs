@@ -10,6 +10,8 @@ use super::format::{BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF_PAGE}
 pub const PAGE_BYTES: usize = 4096;
 
 /// Assigns consecutive page ids and writes the pages. In the planning pass it only assigns ids.
+/// The default writer is the one for the planning pass.
+#[derive(Default)]
 pub struct PageWriter {
     /// The id of the next page.
     pub next_id: u64,
@@ -20,19 +22,19 @@ pub struct PageWriter {
 }
 
 impl PageWriter {
-    pub fn new(is_planning: bool) -> PageWriter {
-        let hasher = (!is_planning).then(|| digest::Context::new(&digest::SHA256));
-        PageWriter { next_id: 0, out: Vec::new(), hasher }
+    pub fn with_output() -> PageWriter {
+        PageWriter { hasher: Some(digest::Context::new(&digest::SHA256)), ..PageWriter::default() }
     }
 
-    /// Adds a page of `length` bytes, with overflow pages if needed, and returns its id. `fill` receives the id and the overflow
-    /// count, and appends the bytes.
-    pub fn add_page(&mut self, length: usize, fill: impl FnOnce(u64, u32, &mut Vec<u8>)) -> u64 {
+    /// Adds a page of `length` bytes with `count` elements, and overflow pages if needed. `fill` appends the bytes after the
+    /// header. Returns the page's id.
+    pub fn add_page(&mut self, kind: u16, count: usize, length: usize, fill: impl FnOnce(&mut Vec<u8>)) -> u64 {
         let (id, page_count) = (self.next_id, length.div_ceil(PAGE_BYTES));
         self.next_id += page_count as u64;
         if let Some(hasher) = &mut self.hasher {
             let start = self.out.len();
-            fill(id, page_count as u32 - 1, &mut self.out);
+            Header { id, kind, count: count as u16, overflow: page_count as u32 - 1 }.write(&mut self.out);
+            fill(&mut self.out);
             assert_eq!(self.out.len(), start + length, "page {id} differs from its planned length");
             self.out.resize(start + page_count * PAGE_BYTES, 0);
             hasher.update(&self.out[start..]);
@@ -40,9 +42,10 @@ impl PageWriter {
         id
     }
 
-    /// Returns the remaining output and the SHA-256 of all pages. The planning pass has no checksum.
-    pub fn finish(self) -> (Vec<u8>, Option<digest::Digest>) {
-        (self.out, self.hasher.map(digest::Context::finish))
+    /// Returns the remaining output, followed by the SHA-256 of all pages.
+    pub fn finish(mut self) -> Vec<u8> {
+        self.out.extend_from_slice(self.hasher.expect("the planning pass has no output").finish().as_ref());
+        self.out
     }
 }
 
@@ -90,19 +93,15 @@ impl PageBuilder {
         let elements = &self.elements[..count];
         let content_len: usize = elements.iter().map(|element| element.key_len + element.value_len).sum();
         let length = HEADER_BYTES + ELEMENT_BYTES * count + content_len;
-        let id = pages.add_page(length, |id, overflow, out| {
-            Header { id, kind, count: count as u16, overflow }.write(out);
+        let id = pages.add_page(kind, count, length, |out| {
             let mut position = ELEMENT_BYTES * count;
             for element in elements {
-                let lengths = [position as u32, element.key_len as u32];
-                if kind == LEAF_PAGE {
-                    out.extend_from_slice(&element.flags.to_le_bytes());
-                    lengths.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
-                    out.extend_from_slice(&(element.value_len as u32).to_le_bytes());
-                } else {
-                    lengths.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
-                    out.extend_from_slice(&element.child.to_le_bytes());
-                }
+                let (position_u32, key_len) = (position as u32, element.key_len as u32);
+                let words = match kind {
+                    LEAF_PAGE => [element.flags, position_u32, key_len, element.value_len as u32],
+                    _ => [position_u32, key_len, element.child as u32, (element.child >> 32) as u32],
+                };
+                out.extend_from_slice(words.map(u32::to_le_bytes).as_flattened());
                 position = position + element.key_len + element.value_len - ELEMENT_BYTES;
             }
             out.extend_from_slice(&self.bytes[..content_len]);
@@ -112,8 +111,8 @@ impl PageBuilder {
         self.elements.drain(..count);
         // In the planning pass, `content_len` includes a leaf's values but `bytes` does not. A leaf is always written whole, so
         // drain all its bytes.
-        let consumed = if self.elements.is_empty() { self.bytes.len() } else { content_len };
-        self.bytes.drain(..consumed);
+        let consumed_bytes = if self.elements.is_empty() { self.bytes.len() } else { content_len };
+        self.bytes.drain(..consumed_bytes);
         id
     }
 }
@@ -167,7 +166,7 @@ impl TreeBuilder {
         }
         let parent = &mut self.levels[level + 1];
         parent.add(Element { flags: 0, key_len: key.len(), value_len: 0, child }, &key, &[]);
-        // Write a full branch only once two more elements follow it, so that the last page of the level has at least two
+        // Write a full branch only when two more elements follow it, so that the last page of the level has at least two
         // children.
         if parent.fitting_count > 0 && parent.elements.len() == parent.fitting_count + 2 {
             self.flush_page(level + 1, self.levels[level + 1].fitting_count, pages);

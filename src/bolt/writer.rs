@@ -35,9 +35,7 @@ pub struct LayoutPlanner(BucketWriter);
 
 impl Default for LayoutPlanner {
     fn default() -> LayoutPlanner {
-        let mut buckets = BucketWriter::new(true);
-        buckets.write_meta_pages(Layout { root: 0, page_count: 0 });
-        LayoutPlanner(buckets)
+        LayoutPlanner(BucketWriter::new(PageWriter::default(), Layout { root: 0, page_count: 0 }))
     }
 }
 
@@ -73,9 +71,7 @@ pub struct Writer {
 
 impl Writer {
     pub fn new(layout: Layout) -> Writer {
-        let mut buckets = BucketWriter::new(false);
-        buckets.write_meta_pages(layout);
-        Writer { layout, buckets }
+        Writer { layout, buckets: BucketWriter::new(PageWriter::with_output(), layout) }
     }
 
     /// The finished pages. The caller may drain them at any time.
@@ -98,60 +94,39 @@ impl Writer {
         if planned != written {
             return Err(LayoutMismatch { planned, written });
         }
-        let (mut out, checksum) = self.buckets.pages.finish();
-        out.extend_from_slice(checksum.as_ref().map_or(&[], AsRef::as_ref));
-        Ok(out)
+        Ok(self.buckets.pages.finish())
     }
 }
 
-/// The finished buckets, and the one that is being written.
+/// The state that both passes share: the finished buckets and the current bucket.
 struct BucketWriter {
     pages: PageWriter,
     /// The entries of the root bucket: the name and value of each finished bucket.
-    finished: Vec<(String, Vec<u8>)>,
-    name: Option<String>,
+    finished_buckets: Vec<(String, Vec<u8>)>,
+    current_name: Option<String>,
     tree: TreeBuilder,
 }
 
 impl BucketWriter {
-    fn new(is_planning: bool) -> BucketWriter {
-        BucketWriter {
-            pages: PageWriter::new(is_planning),
-            finished: Vec::new(),
-            name: None,
-            tree: TreeBuilder::default(),
-        }
-    }
-
-    /// Writes the two meta pages and the empty freelist.
-    fn write_meta_pages(&mut self, layout: Layout) {
+    /// Begins a file with the two meta pages and the empty freelist.
+    fn new(mut pages: PageWriter, Layout { root, page_count }: Layout) -> BucketWriter {
         for txid in [2, 1] {
-            let meta = Meta {
-                page_size: PAGE_BYTES as u32,
-                root: layout.root,
-                freelist: FREELIST_ID,
-                page_count: layout.page_count,
-                txid,
-            };
-            self.pages.add_page(HEADER_BYTES + META_BYTES, |id, overflow, out| {
-                Header { id, kind: META_PAGE, count: 0, overflow }.write(out);
-                meta.write(out);
-            });
+            let meta = Meta { page_size: PAGE_BYTES as u32, root, freelist: FREELIST_ID, page_count, txid };
+            pages.add_page(META_PAGE, 0, HEADER_BYTES + META_BYTES, |out| meta.write(out));
         }
-        self.pages.add_page(HEADER_BYTES, |id, overflow, out| {
-            Header { id, kind: FREELIST_PAGE, count: 0, overflow }.write(out);
-        });
+        pages.add_page(FREELIST_PAGE, 0, HEADER_BYTES, |_| {});
+        BucketWriter { pages, finished_buckets: Vec::new(), current_name: None, tree: TreeBuilder::default() }
     }
 
     fn begin_bucket(&mut self, name: &str) {
         self.finish_bucket();
-        self.name = Some(name.to_owned());
+        self.current_name = Some(name.to_owned());
     }
 
     fn finish_bucket(&mut self) {
         let tree = std::mem::take(&mut self.tree);
         let root = tree.finish(&mut self.pages);
-        let Some(name) = self.name.take() else {
+        let Some(name) = self.current_name.take() else {
             return assert!(root.is_none(), "keys were added before the first bucket");
         };
         let mut value = root.unwrap_or(0).to_le_bytes().to_vec();
@@ -160,14 +135,14 @@ impl BucketWriter {
             // An empty bucket stores its page inline, in its value.
             Header { id: 0, kind: LEAF_PAGE, count: 0, overflow: 0 }.write(&mut value);
         }
-        self.finished.push((name, value));
+        self.finished_buckets.push((name, value));
     }
 
     fn finish(&mut self) -> Layout {
         self.finish_bucket();
-        self.finished.sort();
+        self.finished_buckets.sort();
         let mut root = TreeBuilder::default();
-        for (name, value) in &self.finished {
+        for (name, value) in &self.finished_buckets {
             root.put(IS_BUCKET, name.as_bytes(), value, value.len(), &mut self.pages);
         }
         let root = root.finish(&mut self.pages).expect("a database has buckets");

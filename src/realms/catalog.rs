@@ -71,7 +71,7 @@ pub const SERF_CHECK_ID: &str = "serfHealth";
 /// The service under which the servers register.
 pub const SERVER_SERVICE: &str = "consul";
 
-/// The query for the current state. `QUERY_AND_WATCH` also enables change notices from then on.
+/// The queries for the current state. `QUERY_AND_WATCH` also enables change notifications from then on.
 pub const QUERY_STATE: u8 = 1;
 pub const QUERY_AND_WATCH: u8 = 2;
 
@@ -81,9 +81,9 @@ pub struct Catalog {
     timers: Timers,
     heartbeats: Timers,
     execution: Execution,
-    /// This leader has proposed an `EXPIRE_KEYS` that has not been applied yet.
+    /// Whether this leader has proposed an `EXPIRE_KEYS` command that has not been applied yet.
     is_key_expiry_pending: bool,
-    /// A reader on this node has subscribed to changes. The flag is never cleared.
+    /// Whether a reader on this node has subscribed to changes. The flag is never cleared.
     is_watched: Cell<bool>,
     /// The copy of the state that readers share until the next command.
     view: RefCell<Option<Arc<State>>>,
@@ -92,12 +92,12 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The state for a reader. It never includes part of a running command.
+    /// Returns the state for a reader. That state never includes part of a running command.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
         if query == [QUERY_AND_WATCH] {
             self.is_watched.set(true);
         }
-        if let Some(saved_state) = self.saved_state() {
+        if let Some(saved_state) = &self.execution.saved_state {
             return saved_state.clone();
         }
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
@@ -105,11 +105,11 @@ impl Catalog {
 
     /// Runs one turn of the command's queued steps. When none remain, ends the command and writes an `Ok` reply without a body.
     fn finish(&mut self, effects: &mut Effects) -> Progress {
-        let mut steps_left = execution::STEPS_PER_TURN;
-        if !self.run_steps(&mut steps_left) {
+        let mut remaining_steps = execution::STEPS_PER_TURN;
+        if !self.run_steps(&mut remaining_steps) {
             return Progress::Pending;
         }
-        effects.work = execution::steps_to_work(execution::STEPS_PER_TURN - steps_left);
+        effects.work = execution::steps_to_work(execution::STEPS_PER_TURN - remaining_steps);
         self.end_command(effects);
         reply::write_status(&mut effects.reply, Status::Ok, self.state.index);
         Progress::Done
@@ -122,16 +122,14 @@ impl Realm for Catalog {
     }
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
-        let is_resumed = self.is_running();
+        let is_resumed = self.execution.is_running;
         if !is_resumed {
             self.view.take();
             self.begin_command(ctx);
         }
         match command.envelope.kind {
             ops::WRITE => return self.write(command.payload, effects),
-            ops::EXPIRE | ops::EXPIRE_KEYS | ops::HEARTBEAT_MISSED if is_resumed => {
-                return self.finish(effects);
-            }
+            ops::EXPIRE | ops::EXPIRE_KEYS | ops::HEARTBEAT_MISSED if is_resumed => return self.finish(effects),
             ops::EXPIRE_KEYS => {
                 self.save_state();
                 self.execution.push_step(execution::Step::ExpireKeys);
@@ -148,7 +146,7 @@ impl Realm for Catalog {
         Progress::Done
     }
 
-    /// Not used: readers get the state itself from `view`.
+    /// Rejects every query, because the door reads the state directly through `view`.
     fn read_step(&self, _query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         budget.spend(1, 0);
         reply::write_status(out, Status::Malformed, self.state.index);
@@ -175,9 +173,9 @@ impl Realm for Catalog {
         for (id, token) in self.state.grants(AclKind::Token).filter(|(_, token)| token.ttl > 0) {
             self.timers.set(execution::session_timer_id(&id), Nanos(token.ttl), Nanos(token.issued_at));
         }
-        for (id, record_buf) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
+        for (id, record) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
             let id = id.to_vec().try_into().map_err(|_| inconsistent("a session's id"))?;
-            let session = Session::open(record_buf).ok_or_else(|| inconsistent("a session's record"))?;
+            let session = Session::open(record).ok_or_else(|| inconsistent("a session's record"))?;
             if session.ttl > 0 {
                 self.timers.set(execution::session_timer_id(&id), Nanos(session.ttl), Nanos(session.renewed_at));
             }
@@ -198,11 +196,11 @@ impl Realm for Catalog {
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let (mut expired, remaining) = (Vec::new(), limit.saturating_sub(out.len()));
-        self.timers.expire_due(now, remaining, |timer| expired.push(timer));
-        out.extend(expired.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))));
-        self.heartbeats.expire_due(now, limit.saturating_sub(out.len()), |timer| expired.push(timer));
-        out.extend(expired.into_iter().map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())));
+        let (mut expired_timers, remaining) = (Vec::new(), limit.saturating_sub(out.len()));
+        self.timers.expire_due(now, remaining, |timer| expired_timers.push(timer));
+        out.extend(expired_timers.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))));
+        self.heartbeats.expire_due(now, limit.saturating_sub(out.len()), |timer| expired_timers.push(timer));
+        out.extend(expired_timers.into_iter().map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())));
         if out.len() < limit && self.next_key_expiry() <= now {
             self.is_key_expiry_pending = true;
             out.push((ops::EXPIRE_KEYS, Vec::new()));

@@ -45,10 +45,10 @@ pub const RESULT_MAX: usize = 16 * 1024;
 /// The limit on the total size of stored results. Further results are not stored.
 pub const RESULTS_MAX: usize = 64 << 20;
 pub const SESSIONS_MAX: usize = 100_000;
-/// The minimum TTL of a session. A shorter one would expire sessions during a leader change.
+/// The minimum TTL of a session. A shorter TTL would let sessions expire during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
 pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
-/// If more sessions than this have changed, `end_batch` copies them into the table. That takes about 0.1 ms.
+/// If more sessions than this have changed, `end_batch` copies them into the table. The copy takes about 0.1 ms.
 const DIRTY_MAX: usize = 256;
 /// The number of boots remembered per node, in order to reject commands from a boot that a later one has replaced.
 const BOOTS_MAX: usize = 64;
@@ -109,12 +109,12 @@ pub struct Core {
     /// The feature level in force.
     level: u16,
     origins: Vec<(Origin, u64)>,
-    /// The position in `origins` of the last command's origin. The next command usually has the same one.
+    /// The position in `origins` of the last command's origin. The next command usually has the same origin.
     last_origin_index: usize,
-    origins_dirty: bool,
+    has_dirty_origins: bool,
     sessions: ById<Session>,
     dirty_sessions: Vec<u64>,
-    /// Bytes of all stored results.
+    /// The total size of all stored results.
     result_bytes: usize,
     timers: Timers,
     pub drops: DropStats,
@@ -124,16 +124,16 @@ pub struct Core {
 struct Session {
     window: u16,
     ttl_ms: u32,
-    /// The highest request seen.
+    /// The highest request number that the session has used.
     highest_request: u64,
     /// The result of request `r` is in slot `r % window`.
     slots: Vec<Slot>,
-    dirty: bool,
+    is_dirty: bool,
 }
 
 #[derive(Clone, Default)]
 struct Slot {
-    /// 0 if the slot is empty.
+    /// The request number, or 0 if the slot is empty.
     request: u64,
     result: Vec<u8>,
     is_lost: bool,
@@ -250,18 +250,12 @@ impl Session {
 
 impl Default for Core {
     fn default() -> Core {
-        Core::new()
-    }
-}
-
-impl Core {
-    pub fn new() -> Core {
         Core {
             tables: [Table::new()],
             level: 1,
             origins: Vec::new(),
             last_origin_index: 0,
-            origins_dirty: false,
+            has_dirty_origins: false,
             sessions: ById::default(),
             dirty_sessions: Vec::new(),
             result_bytes: 0,
@@ -269,7 +263,9 @@ impl Core {
             drops: DropStats::default(),
         }
     }
+}
 
+impl Core {
     /// Admits a command if it is the next of its origin. The leader's own commands have no origin and are always admitted.
     #[inline]
     pub fn admit(&mut self, origin: Origin, sequence: u64) -> Admission {
@@ -292,7 +288,7 @@ impl Core {
             return Admission::OutOfOrder;
         }
         *counter = sequence;
-        self.origins_dirty = true;
+        self.has_dirty_origins = true;
         Admission::Accepted
     }
 
@@ -310,32 +306,28 @@ impl Core {
         self.record_boot(origin.node(), origin.boot(), boots);
         self.last_origin_index = self.origins.len();
         self.origins.push((origin, 1));
-        self.origins_dirty = true;
+        self.has_dirty_origins = true;
         Admission::Accepted
     }
 
     fn boots(&self, node: NodeId) -> Vec<BootCount> {
-        let encoded = self.tables[0].get(&[tag::BOOTS, node.0]).unwrap_or_default();
-        encoded.chunks(8).filter_map(decode_u64).map(BootCount).collect()
+        let record = self.tables[0].get(&[tag::BOOTS, node.0]).unwrap_or_default();
+        record.chunks(8).filter_map(decode_u64).map(BootCount).collect()
     }
 
     /// Records a node's new boot. Drops the counters of its earlier boots, whose commands are now rejected.
     fn record_boot(&mut self, node: NodeId, boot: BootCount, mut boots: Vec<BootCount>) {
         if boots.last() == Some(&boot) {
-            return; // Another edge of the same boot.
+            return; // The origin is another edge of the same boot.
         }
         boots.push(boot);
         boots.drain(..boots.len().saturating_sub(BOOTS_MAX));
-        let encoded: Vec<u8> = boots.iter().flat_map(|boot| boot.0.to_le_bytes()).collect();
+        let record: Vec<u8> = boots.iter().flat_map(|boot| boot.0.to_le_bytes()).collect();
         let table = &mut self.tables[0];
-        table.put(&[tag::BOOTS, node.0], &encoded);
-        self.origins.retain(|(origin, _)| {
-            let keep = origin.node() != node;
-            if !keep {
-                table.remove(&tagged_key(tag::ORIGIN, origin.0));
-            }
-            keep
-        });
+        table.put(&[tag::BOOTS, node.0], &record);
+        for (origin, _) in self.origins.extract_if(.., |(origin, _)| origin.node() == node) {
+            table.remove(&tagged_key(tag::ORIGIN, origin.0));
+        }
         self.last_origin_index = 0;
     }
 
@@ -376,7 +368,7 @@ impl Core {
         self.sessions.get(&session).map_or(RequestState::Rejected(Status::SessionExpired), |entry| entry.find(request))
     }
 
-    /// Keeps the result of a request that was just executed.
+    /// Stores the result of a request that was just executed.
     pub fn store_result(&mut self, session: u64, request: u64, result: &[u8]) {
         let Some(state) = self.sessions.get_mut(&session) else { return };
         state.highest_request = state.highest_request.max(request);
@@ -389,12 +381,12 @@ impl Core {
             slot.result.extend_from_slice(result);
             self.result_bytes += result.len();
         }
-        if !std::mem::replace(&mut state.dirty, true) {
+        if !std::mem::replace(&mut state.is_dirty, true) {
             self.dirty_sessions.push(session);
         }
     }
 
-    /// Called after each batch, to limit the work that is left for `flush`.
+    /// Limits the work that is left for `flush`. Call this after each batch.
     pub fn end_batch(&mut self) {
         if self.dirty_sessions.len() > DIRTY_MAX {
             self.flush_sessions();
@@ -404,13 +396,16 @@ impl Core {
     fn flush_sessions(&mut self) {
         for id in self.dirty_sessions.drain(..) {
             if let Some(session) = self.sessions.get_mut(&id) {
-                session.dirty = false;
+                session.is_dirty = false;
                 self.tables[0].put(&tagged_key(tag::SESSION, id), &session.encode());
             }
         }
     }
 
-    fn open_session(&mut self, ctx: &ApplyContext, request: OpenSession, effects: &mut Effects) {
+    fn open_session(&mut self, ctx: &ApplyContext, payload: &[u8], effects: &mut Effects) {
+        let Some(request) = OpenSession::decode(payload) else {
+            return reply::write_status(&mut effects.reply, Status::Malformed, 0);
+        };
         if self.sessions.len() >= SESSIONS_MAX {
             return reply::write_status(&mut effects.reply, Status::TooManySessions, 0);
         }
@@ -450,27 +445,18 @@ impl Realm for Core {
                 Status::Ok
             }
             SNAPSHOT => Status::Ok, // The command only marks a position in the log.
-            OPEN_SESSION => match OpenSession::decode(payload) {
-                Some(request) => {
-                    self.open_session(ctx, request, effects);
-                    return Progress::Done;
-                }
-                None => Status::Malformed,
-            },
-            RAISE_LEVEL => match payload.try_into().map(u16::from_le_bytes) {
-                Ok(level) => {
-                    self.raise_level(level);
-                    Status::Ok
-                }
-                Err(_) => Status::Malformed,
-            },
-            ANNOUNCE => match Announcement::decode_all(payload).next() {
-                Some(Announcement { node, text }) => {
-                    self.tables[0].put(&[tag::ANNOUNCEMENTS, node.0], text);
-                    Status::Ok
-                }
-                None => Status::Malformed,
-            },
+            OPEN_SESSION => {
+                self.open_session(ctx, payload, effects);
+                return Progress::Done;
+            }
+            RAISE_LEVEL if let Ok(level) = payload.try_into() => {
+                self.raise_level(u16::from_le_bytes(level));
+                Status::Ok
+            }
+            ANNOUNCE if let Some(Announcement { node, text }) = Announcement::decode_all(payload).next() => {
+                self.tables[0].put(&[tag::ANNOUNCEMENTS, node.0], text);
+                Status::Ok
+            }
             CLOSE_SESSION | EXPIRE => decode_u64(payload).map_or(Status::Malformed, |id| self.close_session(id)),
             _ => Status::Malformed,
         };
@@ -484,10 +470,9 @@ impl Realm for Core {
         budget.spend(1, 0);
         if query == [ANNOUNCEMENTS] {
             let start = reply::begin(out);
-            for (key, text) in self.tables[0].ascend(Bound::Included(&[tag::ANNOUNCEMENTS])) {
-                match key.to_vec()[..] {
-                    [tag::ANNOUNCEMENTS, node] => Announcement { node: NodeId(node), text }.write(out),
-                    _ => break,
+            for (key, text) in self.tables[0].scan_prefix(&[tag::ANNOUNCEMENTS]) {
+                if let [_, node] = key.to_vec()[..] {
+                    Announcement { node: NodeId(node), text }.write(out);
                 }
             }
             reply::finish(out, start, Status::Ok, 0, 0);
@@ -512,7 +497,7 @@ impl Realm for Core {
 
     fn flush(&mut self) {
         self.flush_sessions();
-        if std::mem::take(&mut self.origins_dirty) {
+        if std::mem::take(&mut self.has_dirty_origins) {
             for (origin, counter) in &self.origins {
                 self.tables[0].put(&tagged_key(tag::ORIGIN, origin.0), &counter.to_le_bytes());
             }
@@ -521,9 +506,7 @@ impl Realm for Core {
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let inconsistent = |reason: &str| InconsistentState { realm: "core", reason: reason.into() };
-        let table = std::mem::take(&mut self.tables[0]);
-        let drops = self.drops;
-        *self = Core { tables: [table], drops, ..Core::new() };
+        *self = Core { tables: std::mem::take(&mut self.tables), drops: self.drops, ..Core::default() };
         for (key, value) in self.tables[0].ascend(Bound::Unbounded) {
             let key = key.to_vec();
             match key[0] {

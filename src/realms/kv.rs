@@ -49,7 +49,7 @@ use guarded_put::GuardedPut;
 pub use import::KvImporter;
 use maintenance::{Maintenance, Retention, alarm};
 use move_state::{MOVE, MoveState};
-use quorate_base::Nanos;
+use quorate_base::{Nanos, work};
 use quorate_protocol::fast_path;
 use quorate_state::checkpoint::SummaryFn;
 use quorate_state::table::PREFETCH_KEYS_MAX;
@@ -62,18 +62,18 @@ use store::{LEASES, META, Store};
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
-/// Records that one turn may visit.
+/// The maximum number of records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
 /// The number of record visits per command that are not charged as extra work.
 const COMMAND_BASE_VISITS: usize = 16;
 /// The fixed cost of a query, in visits.
 const QUERY_BASE_VISITS: usize = 2;
-/// Keys that one turn may delete; each costs a look-up and two writes.
+/// The maximum number of keys that one turn may delete. Each deletion costs a lookup and two writes.
 const DELETES_PER_TURN: usize = 250;
-/// Changes that one `COMPACT_STEP` command frees.
+/// The number of deletions that one `COMPACT_STEP` command frees. See `Store::free_history` for other changes.
 const FREES_PER_STEP: usize = 250;
-/// The maximum number of proposed but unapplied `COMPACT_STEP` commands. It is enough to keep freeing while one is being
-/// replicated.
+/// The maximum number of proposed but unapplied `COMPACT_STEP` commands. With this many, freeing continues while the next command
+/// is being replicated.
 const COMPACT_STEPS_MAX: u32 = 4;
 /// Lack of disk space never lowers the history's budget below this size.
 const HISTORY_MIN: u64 = 2 << 20;
@@ -95,7 +95,7 @@ pub struct Kv {
     plan_state: plan::PlanState,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     latest_time: Nanos,
-    /// The time of the last command. Unlike `latest_time`, it is never ahead of the time of the next one.
+    /// The time of the last command. Unlike `latest_time`, it is never ahead of the time of the next command.
     applied_at: Nanos,
     /// The maximum detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
     /// value before it replies. Until the first such query, commands produce no events.
@@ -118,7 +118,6 @@ enum WatchDetail {
 }
 
 /// State that only the leader uses.
-#[derive(Default)]
 struct LeaderState {
     /// A local cap on the budget that triggers automatic compaction. `None` disables that compaction.
     auto_compact_limit: Option<u64>,
@@ -128,6 +127,17 @@ struct LeaderState {
     proposed_compaction: u64,
     /// The number of `COMPACT_STEP` commands that are proposed but not yet applied.
     pending_steps: u32,
+}
+
+impl Default for LeaderState {
+    fn default() -> LeaderState {
+        LeaderState {
+            auto_compact_limit: Some(u64::MAX),
+            history_space: u64::MAX,
+            proposed_compaction: 0,
+            pending_steps: 0,
+        }
+    }
 }
 
 impl Default for Kv {
@@ -155,16 +165,12 @@ impl Kv {
             maintenance: Maintenance::default(),
             move_state: MoveState::default(),
             auto_compactor: AutoCompactor::new(Retention::default()),
-            leader: LeaderState {
-                auto_compact_limit: Some(u64::MAX),
-                history_space: u64::MAX,
-                ..LeaderState::default()
-            },
+            leader: LeaderState::default(),
         }
     }
 
-    /// Makes this node, as leader, compact when the history nears its budget or `limit` bytes. `None` disables that. Not
-    /// replicated.
+    /// Makes this node, as leader, compact when the history nears its budget or `limit` bytes. `None` disables automatic
+    /// compaction. The setting is not replicated.
     pub fn set_auto_compact_limit(&mut self, limit: Option<u64>) {
         self.leader.auto_compact_limit = limit;
     }
@@ -181,7 +187,7 @@ impl Kv {
         self.auth.is_enabled()
     }
 
-    /// Counts the changes of users and roles.
+    /// The number of changes of users and roles.
     pub fn auth_revision(&self) -> u64 {
         self.auth.revision()
     }
@@ -192,7 +198,7 @@ impl Kv {
     }
 
     pub fn compact_revision(&self) -> u64 {
-        self.store.compacted
+        self.store.compact_revision
     }
 
     /// The number of bytes that compaction could free, and the history's budget.
@@ -209,24 +215,27 @@ impl Kv {
     }
 
     fn compact(&mut self, revision: u64) -> Result<(), Status> {
-        if revision <= self.store.compacted {
+        if revision <= self.store.compact_revision {
             return Err(Status::Compacted);
         }
         if revision > self.store.revision {
             return Err(Status::FutureRevision);
         }
-        self.store.compacted = revision;
+        self.store.compact_revision = revision;
         self.is_freeing = true;
         Ok(())
     }
 
-    fn free_history(&mut self, deletions: usize, weight: u64) {
-        if self.is_freeing {
-            let limit = self.freeable_revision();
-            let freed_before = self.store.freed_changes;
-            self.is_freeing = !self.store.free_history(deletions, weight, limit);
-            self.store.activity.freed_versions += self.store.freed_changes - freed_before;
+    /// Frees some compacted history (see `Store::free_history`). Returns the number of freed changes.
+    fn free_history(&mut self, deletions: usize, weight: u64) -> usize {
+        if !self.is_freeing {
+            return 0;
         }
+        let (limit, freed_before) = (self.freeable_revision(), self.store.freed_changes);
+        self.is_freeing = !self.store.free_history(deletions, weight, limit);
+        let freed_count = self.store.freed_changes - freed_before;
+        self.store.activity.freed_versions += freed_count;
+        freed_count as usize
     }
 
     /// Announces a change without its events. Every watch then queries the history, and that query checks the watcher's permissions.
@@ -249,9 +258,9 @@ impl Kv {
             Retention::Budget => self.budget_compaction_target()?,
             _ => self.auto_compactor.due_revision()?,
         };
-        let can_compact =
-            self.leader.proposed_compaction <= self.store.compacted && !self.maintenance.has_alarm(alarm::CORRUPT);
-        (revision > self.store.compacted && can_compact && self.move_state.is_primary()).then_some(revision)
+        let can_compact = self.leader.proposed_compaction <= self.store.compact_revision
+            && !self.maintenance.has_alarm(alarm::CORRUPT);
+        (revision > self.store.compact_revision && can_compact && self.move_state.is_primary()).then_some(revision)
     }
 
     /// When the history exceeds three quarters of its budget, returns the revision that drops the older half.
@@ -261,8 +270,8 @@ impl Kv {
         if self.is_freeing || self.store.history_bytes() < budget / 4 * 3 {
             return None;
         }
-        let retained = self.store.revision - self.store.compacted;
-        Some(self.store.compacted + retained.div_ceil(2))
+        let retained_revisions = self.store.revision - self.store.compact_revision;
+        Some(self.store.compact_revision + retained_revisions.div_ceil(2))
     }
 }
 
@@ -297,13 +306,16 @@ impl Realm for Kv {
             }
             (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
             (ops::RENEW, _) => {
-                effects.work = command.payload.len() / 16 * quorate_base::work::RECORD_COST; // A renewal has 16 bytes.
+                effects.work = command.payload.len() / 16 * work::RECORD_COST; // A renewal has 16 bytes.
                 return self.renew(command.payload, ctx.ticks, &mut effects.reply);
             }
             (ops::COMPACT_STEP, _) => {
                 // Level 2 frees more in each step. At level 1, freeing millions of small writes is so slow that the history
                 // exceeds its budget and writes are rejected.
-                self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
+                let freed_count = self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
+                // A member that replays its log may apply many steps in a row. Count the freed changes, so that its turn
+                // ends in time. The count is capped, because a large step frees mostly changes that need no key lookup.
+                effects.work = freed_count.min(VISITS_PER_TURN).saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST;
                 self.leader.pending_steps = self.leader.pending_steps.saturating_sub(1);
                 Status::Ok
             }
@@ -380,7 +392,7 @@ impl Realm for Kv {
         let store = &mut self.store;
         let words = [
             store.revision,
-            store.compacted,
+            store.compact_revision,
             store.live_keys,
             store.live_bytes,
             self.budget,
@@ -389,23 +401,18 @@ impl Realm for Kv {
             store.freed_changes,
             store.history.end(),
         ];
-        let mut record = [0; 72];
-        for (slot, word) in record.as_chunks_mut::<8>().0.iter_mut().zip(words) {
-            *slot = word.to_le_bytes();
-        }
-        store.tables[META].put(b"m", &record);
+        store.tables[META].put(b"m", words.map(u64::to_le_bytes).as_flattened());
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let inconsistent = |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
         // Reset all derived state. Keep the loaded tables and history, and the settings that belong to this node.
-        let (tables, history) = (std::mem::take(&mut self.store.tables), std::mem::take(&mut self.store.history));
-        let (auto_compact_limit, history_space, watch_detail) =
-            (self.leader.auto_compact_limit, self.leader.history_space, self.watch_detail.get());
-        *self = Kv { level: self.level, ..Kv::new() };
-        (self.leader.auto_compact_limit, self.leader.history_space) = (auto_compact_limit, history_space);
-        self.watch_detail.set(watch_detail);
-        (self.store.tables, self.store.history) = (tables, history);
+        let previous = std::mem::take(self);
+        self.store.tables = previous.store.tables;
+        self.store.history = previous.store.history;
+        self.level = previous.level;
+        self.watch_detail = previous.watch_detail;
+        self.leader = LeaderState { proposed_compaction: 0, pending_steps: 0, ..previous.leader };
         let Some(meta) = self.store.tables[META].get(b"m") else {
             let is_empty = self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
             return if is_empty { Ok(()) } else { Err(inconsistent("its counters are missing")) };
@@ -421,7 +428,7 @@ impl Realm for Kv {
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
         // The order of these words is part of the snapshot format.
         self.store.revision = next_word()?;
-        self.store.compacted = next_word()?;
+        self.store.compact_revision = next_word()?;
         self.store.live_keys = next_word()?;
         self.store.live_bytes = next_word()?;
         self.budget = next_word()?;
@@ -438,16 +445,14 @@ impl Realm for Kv {
         }
         self.store.change_bytes = history.bytes_from(self.store.freed_changes);
         self.store.rebuild_deleted();
-        if !self.store.has_consistent_counts() {
+        if self.store.deleted_keys.len() + self.store.live_keys != self.store.tables[KEYS].len() {
             return Err(inconsistent("the number of its deleted keys"));
         }
-        if self.store.revision < self.store.compacted {
+        if self.store.revision < self.store.compact_revision {
             return Err(inconsistent("its revision is below the compacted one"));
         }
-        let mut id = Vec::new();
         for (key, value) in self.store.tables[LEASES].ascend(Bound::Unbounded) {
-            key.copy_to(&mut id);
-            let lease = id.as_slice().try_into().map(u64::from_be_bytes);
+            let lease = key.to_vec().try_into().map(u64::from_be_bytes);
             let (Ok(lease), Some(record)) = (lease, lease::LeaseRecord::decode(value)) else {
                 return Err(inconsistent("a lease's record"));
             };
@@ -466,20 +471,20 @@ impl Realm for Kv {
     fn on_become_leader(&mut self, now: Nanos) {
         self.latest_time = now;
         self.timers.restart_all(now);
-        let LeaderState { auto_compact_limit, history_space, .. } = self.leader;
-        self.leader = LeaderState { auto_compact_limit, history_space, ..LeaderState::default() };
+        self.leader.proposed_compaction = 0;
+        self.leader.pending_steps = 0;
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
         self.latest_time = self.latest_time.max(now);
         self.auto_compactor.advance(now, self.store.revision);
         let remaining = limit.saturating_sub(out.len());
-        let mut expired = Vec::new();
+        let mut expired_leases = Vec::new();
         if self.can_expire_leases() {
-            self.timers.expire_due(now, remaining, |lease| expired.push(lease));
+            self.timers.expire_due(now, remaining, |lease| expired_leases.push(lease));
         }
         let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
-        out.extend(expired.into_iter().map(|lease| {
+        out.extend(expired_leases.into_iter().map(|lease| {
             let words = [Some(lease), renewed_at(lease)];
             (ops::EXPIRE, words.into_iter().flatten().flat_map(u64::to_le_bytes).collect())
         }));

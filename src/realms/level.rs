@@ -3,7 +3,7 @@
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
 pub const FEATURE_LEVEL: u16 = 4;
 
-/// The oldest supported feature level, that of release 0.3.0. The first command of a new cluster raises the level to this one, so
+/// The oldest supported feature level, that of release 0.3.0. The first command of a new cluster raises the level to this value, so
 /// the doors and the pipeline never see a lower level.
 ///
 /// A cluster that was founded with 0.3.0 or 0.3.1 began at level 1, and may have served clients before it reached this level.

@@ -1,4 +1,4 @@
-//! The replicated state machines, called realms. Each owns its tables. All apply commands from the same log and are saved in the
+//! The replicated state machines, called realms. Each realm owns its tables. All realms apply commands from one log and share the
 //! same snapshot.
 //!
 //! Start with the trait [`Realm`], and then [`Machine`], which holds all realms and routes commands to them. [`register`] is the
@@ -6,14 +6,14 @@
 
 pub mod catalog;
 pub mod core;
-#[cfg(test)]
-mod disk_tests;
 pub mod kv;
 mod level;
 pub mod machine;
 pub mod precheck;
 pub mod register;
 pub mod reject;
+#[cfg(test)]
+mod tests;
 pub mod tree;
 pub mod v2;
 
@@ -32,7 +32,7 @@ pub struct ApplyContext {
     pub index: Index,
     /// The leader's wall clock. Use it only for display, because it can jump.
     pub wall_ms: u64,
-    /// Cluster time: every deadline uses it.
+    /// The cluster time, which all deadlines use.
     pub ticks: Nanos,
     /// The feature level in force. A command must behave as it did in the release that introduced this level, or replicas that
     /// run different releases would diverge.
@@ -110,7 +110,7 @@ pub struct QueryCursor {
     /// For a part that scans its records several times: the number of finished scans.
     pub pass: usize,
     /// The number of records that all parts have scanned. An expensive record counts as several.
-    pub scanned: u64,
+    pub scanned_records: u64,
 }
 
 impl QueryBudget {
@@ -208,12 +208,14 @@ pub trait Realm {
     fn rebuild(&mut self) -> Result<(), InconsistentState>;
 
     /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if it is unknown or expiring.
-    fn keep_alive(&mut self, id: u64, now: Nanos) -> bool;
+    fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
+        false
+    }
 
     /// Called when this node becomes the leader. Restarts every timer with its full duration.
     fn on_become_leader(&mut self, now: Nanos);
 
-    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each is returned once, and a later
+    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each command is returned once. A later
     /// keep-alive does not cancel it.
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>);
 

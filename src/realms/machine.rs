@@ -29,7 +29,7 @@ pub struct Machine {
     catalog: Catalog,
     v2: V2,
     registers: Registers,
-    /// A command is partly applied and continues with the next call.
+    /// Whether a command is partly applied and continues with the next call.
     is_mid_command: bool,
     /// The size in bytes to which the state may grow. Not replicated.
     size_limit: u64,
@@ -264,7 +264,7 @@ impl Machine {
         body.len() - rest.len()
     }
 
-    /// Called after the last command of a batch.
+    /// Tells the realms that a batch has ended.
     pub fn end_batch(&mut self) {
         self.core.end_batch();
     }
@@ -282,9 +282,9 @@ impl Machine {
         realm: u8,
         user: u32,
         query: &[u8],
-        visited: &mut usize,
+        visit_count: &mut usize,
     ) -> Result<(), reply::Status> {
-        if realm == RealmId::Kv as u8 { self.kv.authorize_query(user, query, visited) } else { Ok(()) }
+        if realm == RealmId::Kv as u8 { self.kv.authorize_query(user, query, visit_count) } else { Ok(()) }
     }
 
     /// See `Kv::try_forward_query`. Call this after `authorize_query`.
@@ -299,7 +299,7 @@ impl Machine {
         realm == RealmId::Kv as u8 && self.kv.try_forward_query(user, is_linearizable, query, out)
     }
 
-    /// Returns a read view of the keys, if the query requests one.
+    /// Returns a read view of the keys, if the query asks for a view.
     pub fn kv_view(&self, realm: u8, query: &[u8]) -> Option<Arc<ReadView>> {
         let is_requested = realm == RealmId::Kv as u8 && kv::ops::strip_view_prefix(query).is_some();
         is_requested.then(|| self.kv.read_view())
@@ -317,28 +317,20 @@ impl Machine {
 
     /// Executes a query. Responds with `Malformed` if the realm is unknown.
     pub fn read(&self, realm: u8, query: &[u8], out: &mut Vec<u8>) {
-        match self.realm(realm) {
-            _ if let Some(command) = precheck::decode_query(realm, query) => {
-                self.precheck(&command, &mut QueryBudget::default(), out);
-            }
-            Some(target) => target.read(query, out),
-            None => reply::write_status(out, reply::Status::Malformed, 0),
+        let mut budget = QueryBudget { visits: usize::MAX, resume: None };
+        while self.read_step(realm, query, &mut budget, out) == Progress::Pending {
+            budget.visits = usize::MAX;
         }
     }
 
     /// Executes as much of a query as the budget allows. See `Realm::read_step`.
     pub fn read_step(&self, realm: u8, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         match self.realm(realm) {
-            _ if let Some(command) = precheck::decode_query(realm, query) => {
-                self.precheck(&command, budget, out);
-                Progress::Done
-            }
-            Some(target) => target.read_step(query, budget, out),
-            None => {
-                reply::write_status(out, reply::Status::Malformed, 0);
-                Progress::Done
-            }
+            _ if let Some(command) = precheck::decode_query(realm, query) => self.precheck(&command, budget, out),
+            Some(target) => return target.read_step(query, budget, out),
+            None => reply::write_status(out, reply::Status::Malformed, 0),
         }
+        Progress::Done
     }
 
     /// Whether queries must wait for a partly applied command.
@@ -380,10 +372,9 @@ impl Machine {
 
     /// The number of records and their size in bytes, summed over all realms.
     pub fn size(&self) -> (u64, u64) {
-        let realms = self.realms();
-        let tables = realms.iter().flat_map(|(_, realm)| realm.tables()).map(|t| (t.len(), t.bytes()));
-        let histories = realms.iter().filter_map(|(_, realm)| realm.history()).map(|t| (t.len(), t.bytes()));
-        tables.chain(histories).fold((0, 0), |total, part| (total.0 + part.0, total.1 + part.1))
+        let (records, bytes) = self.table_size();
+        let histories = self.realms().into_iter().filter_map(|(_, realm)| realm.history());
+        histories.fold((records, bytes), |total, history| (total.0 + history.len(), total.1 + history.bytes()))
     }
 
     /// Estimates the size of a snapshot. Also limits the `kv` history to the space that the rest of the state leaves.
@@ -406,13 +397,13 @@ impl Machine {
         let mut machine = Machine::new();
         for (realm, table_index, part) in parts {
             let target = machine.realm_mut(realm);
-            let installed = target.and_then(|target| match part {
+            let result = target.and_then(|target| match part {
                 LoadedPart::Table(table) => {
                     target.tables_mut().get_mut(usize::from(table_index)).map(|slot| *slot = table)
                 }
                 LoadedPart::History(history) => target.history_mut().map(|slot| *slot = history),
             });
-            if installed.is_none() {
+            if result.is_none() {
                 let reason = format!("it has a table {table_index} of realm {realm}, which this build does not know");
                 return Err(InconsistentState { realm: "machine", reason });
             }

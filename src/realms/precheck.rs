@@ -14,7 +14,7 @@ const PRECHECK: u8 = b'p';
 /// The result of a precheck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrecheckResult<'a> {
-    /// The command must not be logged. This is its reply.
+    /// The command must not be logged. The field holds its reply.
     Reply(&'a [u8]),
     /// The command may be logged.
     Permitted,

@@ -36,12 +36,11 @@ pub fn encode_query(register: u32) -> Vec<u8> {
 /// The result of a command or query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    Done {
-        previous: u64,
-        revision: u64,
-    },
-    /// The session has already sent a later request, so this one's outcome is unknown.
+    /// The register had the value `previous`, and the realm is now at `revision`.
+    Done { previous: u64, revision: u64 },
+    /// The session has already sent a later request, so the outcome of this request is unknown.
     Stale,
+    /// The payload does not have the format of its kind.
     Malformed,
     /// The write was rejected because no majority has disk space for it.
     DiskFull,
@@ -97,10 +96,6 @@ pub struct Registers {
 }
 
 impl Registers {
-    pub fn new() -> Registers {
-        Registers::default()
-    }
-
     /// Wraps a table that was loaded from a snapshot.
     pub fn from_table(table: Table) -> Registers {
         Registers { tables: [table] }
@@ -154,17 +149,12 @@ impl Registers {
     }
 
     fn execute(&mut self, ctx: &ApplyContext, kind: u8, payload: &[u8], changes: &mut Vec<u8>) -> Reply {
-        let parsed = take_u32(payload).and_then(|(register, rest)| {
-            let (first, rest) = take_u64(rest)?;
-            match (kind, rest) {
-                (WRITE, []) => Some((register, None, first)),
-                (SWAP, rest) => take_u64(rest)
-                    .filter(|(_, rest)| rest.is_empty())
-                    .map(|(new_value, _)| (register, Some(first), new_value)),
-                _ => None,
-            }
-        });
-        let Some((register, expected, new_value)) = parsed else { return Reply::Malformed };
+        let Some((register, rest)) = take_u32(payload) else { return Reply::Malformed };
+        let (expected, new_value) = match (kind, rest.as_chunks()) {
+            (WRITE, (&[new_value], [])) => (None, u64::from_le_bytes(new_value)),
+            (SWAP, (&[expected, new_value], [])) => (Some(u64::from_le_bytes(expected)), u64::from_le_bytes(new_value)),
+            _ => return Reply::Malformed,
+        };
         let key = Registers::register_key(register);
         let previous = self.get_u64(&key);
         let mut revision = self.revision();
@@ -238,10 +228,6 @@ impl Realm for Registers {
         Ok(())
     }
 
-    fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
-        false
-    }
-
     fn on_become_leader(&mut self, _now: Nanos) {}
 
     fn poll_due_commands(&mut self, _now: Nanos, _limit: usize, _out: &mut Vec<(u8, Vec<u8>)>) {}
@@ -266,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_resend_gets_the_stored_reply_and_changes_nothing() {
-        let mut realm = Registers::new();
+        let mut realm = Registers::default();
         assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Done { previous: 0, revision: 1 });
         assert_eq!(run(&mut realm, 8, 1, SWAP, &encode_swap(3, 50, 60)), Reply::Done { previous: 50, revision: 2 });
         let digest = realm.table().digest();

@@ -51,8 +51,8 @@ pub fn reject_growing_commands(commands: &[u8]) -> Option<Vec<u8>> {
         let end = commands.len() - rest.len();
         match rejection_count(&command) {
             0 => out.extend_from_slice(&commands[offset..end]),
-            rejected => {
-                let rejection = Envelope { rejected_replies: rejected, ..command.envelope };
+            rejected_replies => {
+                let rejection = Envelope { rejected_replies, ..command.envelope };
                 Command::encode(rejection, &mut out, |_| {}).expect("the payload is empty");
             }
         }
@@ -85,13 +85,13 @@ mod tests {
     fn commands_that_add_data_are_recognized() {
         let delete = || Op::Delete(Delete { key: b"a".into(), ..Delete::default() });
         let txn = |step| Op::Txn(Txn { nodes: vec![Node { otherwise: vec![step], ..Node::default() }] });
-        let Op::Put(inner) = put(b"a") else { unreachable!() };
+        let Op::Put(inner_put) = put(b"a") else { unreachable!() };
         let Op::Delete(deletion) = delete() else { unreachable!() };
         for (ops, count) in [
             (vec![put(b"a")], 1),
             (vec![delete(), put(b"a")], 2),
             (vec![Op::Grant(Grant::default())], 1),
-            (vec![txn(Step::Put(inner))], 1),
+            (vec![txn(Step::Put(inner_put))], 1),
             (vec![txn(Step::Delete(deletion))], 0),
             (vec![delete(), Op::Compact { revision: 1 }, Op::Revoke { lease: 1 }], 0),
         ] {
@@ -111,14 +111,12 @@ mod tests {
             let command = Command::decode_all(commands).next().unwrap();
             let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
             assert_eq!(result, ApplyResult::Done);
-            let (mut rest, mut statuses) = (&effects.reply[..], Vec::new());
-            while let Some(reply) = Reply::decode(&mut rest) {
-                statuses.push(reply.status);
-            }
+            let mut rest = &effects.reply[..];
+            let statuses: Vec<_> = std::iter::from_fn(|| Reply::decode(&mut rest)).map(|reply| reply.status).collect();
             (statuses, machine.kv().revision())
         };
-        let rejected = reject_growing_commands(&write(vec![put(b"a"), put(b"b")], 1)).unwrap();
-        assert_eq!(run(&rejected), (vec![Status::DiskFull; 2], 1));
+        let rejection = reject_growing_commands(&write(vec![put(b"a"), put(b"b")], 1)).unwrap();
+        assert_eq!(run(&rejection), (vec![Status::DiskFull; 2], 1));
         assert_eq!(run(&write(vec![put(b"a")], 2)), (vec![Status::Ok], 2));
     }
 }

@@ -63,9 +63,9 @@ const EXPIRING_NODES_MAX: usize = 8192;
 /// Settings that must be equal on all replicas, and are therefore set through the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// TTL nodes are allowed.
+    /// Whether TTL znodes are allowed.
     pub ttl_nodes: bool,
-    /// Hard limits of quotas are enforced.
+    /// Whether the hard limits of quotas are enforced.
     pub enforce_quota: bool,
 }
 
@@ -85,6 +85,14 @@ impl Settings {
     }
 }
 
+/// A violated invariant: ephemeral znodes have outlived their session.
+#[derive(Debug, thiserror::Error)]
+#[error("session {session:x} has ended, but still has {count} ephemeral znodes")]
+pub struct OrphanedEphemerals {
+    session: u64,
+    count: usize,
+}
+
 /// The maximum number of container and TTL znodes that one turn scans.
 const REAP_SCANS_PER_TURN: usize = 500;
 
@@ -102,8 +110,8 @@ pub struct Tree {
     pending_expiries: usize,
     /// The cluster's members. The leader publishes them in `/zookeeper/config`.
     members: Vec<Member>,
-    /// `/zookeeper/config` may be outdated, so the leader must check it.
-    config_stale: bool,
+    /// Whether `/zookeeper/config` may be outdated, so that the leader must check it.
+    is_config_stale: bool,
     /// Leader only: when the next scan of container and TTL znodes starts.
     next_reap_at: Nanos,
     /// The interval between scans for expired container and TTL znodes. Not replicated.
@@ -140,7 +148,7 @@ impl Tree {
             is_leader: false,
             pending_expiries: 0,
             members: Vec::new(),
-            config_stale: false,
+            is_config_stale: false,
             next_reap_at: Nanos::MAX,
             reap_interval: Nanos::from_millis(60_000),
             scratch: apply::Scratch::default(),
@@ -154,22 +162,22 @@ impl Tree {
         self.zxid
     }
 
-    /// How many more session expiries may be proposed now. They are limited because client commands queue behind them.
+    /// The number of further session expiries that may be proposed now. It is limited because client commands queue behind expiries.
     fn expiry_budget(&self) -> usize {
-        let mean_ephemerals = self.store.ephemeral_count() as usize / self.sessions.len().max(1);
+        let mean_ephemerals = self.store.ephemeral_count as usize / self.sessions.len().max(1);
         (EXPIRING_NODES_MAX / (mean_ephemerals + 1)).max(1).saturating_sub(self.pending_expiries)
     }
 
     /// For monitoring: the counts of znodes, ephemeral znodes, bytes and sessions.
     pub fn stats(&self) -> [u64; 4] {
         let nodes = &self.store.tables[table::NODES];
-        [nodes.len(), self.store.ephemeral_count(), nodes.bytes(), self.sessions.len() as u64]
+        [nodes.len(), self.store.ephemeral_count, nodes.bytes(), self.sessions.len() as u64]
     }
 
     /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on the leader.
     pub fn session_deadlines(&self) -> impl Iterator<Item = (u64, u64)> {
         let ids = session::ids(&self.store.tables[table::SESSIONS]);
-        ids.filter_map(|id| Some((id, self.sessions.deadline(id)?.as_millis())))
+        ids.filter_map(|id| Some((id, self.sessions.timers.remaining(id, Nanos(0))?.as_millis())))
     }
 
     /// For monitoring: the ephemeral paths of each session.
@@ -198,10 +206,10 @@ impl Tree {
     }
 
     /// For the simulator's oracles: checks that every ephemeral znode has a live session.
-    pub fn check_invariants(&self) -> Result<(), String> {
+    pub fn check_invariants(&self) -> Result<(), OrphanedEphemerals> {
         match self.store.ephemeral_owners().find(|(session, _)| self.sessions.get(*session).is_none()) {
             None => Ok(()),
-            Some((session, paths)) => Err(format!("session {session:x} is over and has {} ephemerals", paths.len())),
+            Some((session, paths)) => Err(OrphanedEphemerals { session, count: paths.len() }),
         }
     }
 
@@ -295,24 +303,24 @@ impl Realm for Tree {
     }
 
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
-        self.sessions.touch(id, now)
+        self.sessions.timers.renew(id, now)
     }
 
     fn on_become_leader(&mut self, now: Nanos) {
-        self.sessions.restart_timers(now);
+        self.sessions.timers.restart_all(now);
         self.is_leader = true;
         self.pending_expiries = 0;
-        self.config_stale = true;
+        self.is_config_stale = true;
         self.next_reap_at = now.plus(self.reap_interval);
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        if std::mem::take(&mut self.config_stale) {
+        if std::mem::take(&mut self.is_config_stale) {
             out.extend(self.pending_config().map(|text| (kind::CONFIG, text)));
         }
         let limit = limit.saturating_sub(out.len());
         let start_len = out.len();
-        self.sessions.poll_expired(now, limit.min(self.expiry_budget()), |id| {
+        self.sessions.timers.expire_due(now, limit.min(self.expiry_budget()), |id| {
             out.push((kind::EXPIRE_SESSION, id.to_be_bytes().to_vec()));
         });
         self.pending_expiries += out.len() - start_len;
@@ -320,17 +328,17 @@ impl Realm for Tree {
             return;
         }
         let range = (Bound::Excluded(&self.reap_cursor[..]), Bound::Unbounded);
-        let mut candidates = self.store.reapable().range::<[u8], _>(range).peekable();
-        let mut last = None;
+        let mut candidates = self.store.reapable_paths.range::<[u8], _>(range).peekable();
+        let mut last_path = None;
         for _ in 0..REAP_SCANS_PER_TURN {
             let Some(path) = candidates.next_if(|_| out.len() < limit) else { break };
             if self.is_reapable(path, now) {
                 out.push((kind::REAP, path.clone()));
             }
-            last = Some(path);
+            last_path = Some(path);
         }
-        match last.filter(|_| candidates.peek().is_some()).cloned() {
-            Some(last) => self.reap_cursor = last,
+        match last_path.filter(|_| candidates.peek().is_some()).cloned() {
+            Some(last_path) => self.reap_cursor = last_path,
             None => {
                 self.reap_cursor.clear();
                 self.next_reap_at = now.plus(self.reap_interval);
@@ -339,7 +347,7 @@ impl Realm for Tree {
     }
 
     fn next_deadline(&self) -> Nanos {
-        let reap = if self.is_leader && !self.store.reapable().is_empty() { self.next_reap_at } else { Nanos::MAX };
-        if self.config_stale && self.is_leader { Nanos(0) } else { self.sessions.next_deadline().min(reap) }
+        let reap = if self.is_leader && !self.store.reapable_paths.is_empty() { self.next_reap_at } else { Nanos::MAX };
+        if self.is_config_stale && self.is_leader { Nanos(0) } else { self.sessions.timers.next_deadline().min(reap) }
     }
 }

@@ -175,15 +175,11 @@ impl Realm for V2 {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let newest = self.tables[EVENTS].descend(Bound::Unbounded).next().map(|(key, _)| key.to_vec());
-        let index = newest.map_or(Some(0), |key| Some(u64::from_be_bytes(key.try_into().ok()?)));
+        let newest_key = self.tables[EVENTS].descend(Bound::Unbounded).next().map(|(key, _)| key.to_vec());
+        let index = newest_key.map_or(Some(0), |key| Some(u64::from_be_bytes(key.try_into().ok()?)));
         let inconsistent = || InconsistentState { realm: "v2", reason: "an event has no index".into() };
         self.index = index.ok_or_else(inconsistent)?;
         Ok(())
-    }
-
-    fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
-        false
     }
 
     fn on_become_leader(&mut self, _now: Nanos) {

@@ -171,9 +171,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
             _ if key.starts_with("ssl.") && key.ends_with("Store.type") && value.eq_ignore_ascii_case("pem") => {}
             "admin.serverPort" => admin_port = Some(number()? as u16),
             "admin.serverAddress" => admin_address = value.to_string(),
-            _ if key.starts_with("server.") => {
-                servers.push(ServerSpec::parse(key, value).map_err(|error| anyhow!(error))?)
-            }
+            _ if key.starts_with("server.") => servers.push(ServerSpec::parse(key, value)?),
             "dynamicConfigFile" => {}
             "quorumListenOnAllIPs" => listen_on_all = value == "true",
             "enforce.auth.enabled" => enforces_auth = value == "true",

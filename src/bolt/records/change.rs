@@ -24,8 +24,8 @@ impl Revision {
             Some(Revision { main: u64::from_be_bytes(*main), sub: u64::from_be_bytes(sub) })
         };
         let fits_i64 = |number| i64::try_from(number).is_ok();
-        let parsed = parse().filter(|revision| fits_i64(revision.main) && fits_i64(revision.sub));
-        parsed.ok_or(InvalidRecord::Malformed("revision"))
+        let revision = parse().filter(|revision| fits_i64(revision.main) && fits_i64(revision.sub));
+        revision.ok_or(InvalidRecord::Malformed("revision"))
     }
 
     pub fn encode(self) -> [u8; REVISION_BYTES] {
@@ -118,11 +118,8 @@ mod tests {
         };
         let deletion = Change { revision, is_deletion: true, key: b"k", ..Change::default() };
         for change in [put, deletion, Change { revision, ..Change::default() }] {
-            let (mut key, mut value) = (Vec::new(), Vec::new());
-            change.put_key(&mut key);
-            change.put_value(&mut value);
+            let (key, value) = crate::tests::to_pair(&change);
             assert_eq!(Change::decode(&key, &value).unwrap(), change);
-            assert_eq!(value.len(), change.value_len());
         }
     }
 
@@ -131,11 +128,11 @@ mod tests {
         let valid_key = Revision { main: 1, sub: 0 }.encode();
         assert!(Change::decode(&valid_key, b"").is_ok());
         assert!(matches!(Change::decode(&valid_key, b"\x0a\x05k"), Err(InvalidRecord::Malformed("KeyValue"))));
-        let negative = Revision { main: 1 << 63, sub: 0 }.encode();
+        let negative_key = Revision { main: 1 << 63, sub: 0 }.encode();
         let bad_marker = [&valid_key[..], b"x"].concat();
         let double_marker = [&valid_key[..], b"tt"].concat();
         let bad_separator = [&valid_key[..8], b"-", &valid_key[9..]].concat();
-        for key in [&valid_key[..16], &negative, &bad_marker, &double_marker, &bad_separator, b"", b"t"] {
+        for key in [&valid_key[..16], &negative_key, &bad_marker, &double_marker, &bad_separator, b"", b"t"] {
             assert!(matches!(Change::decode(key, b""), Err(InvalidRecord::Malformed("revision"))), "{key:?}");
         }
     }

@@ -1,4 +1,4 @@
-//! The buckets that do not hold protobuf messages: `auth`, `meta`, `cluster`, `members` and `members_removed`.
+//! The buckets that do not hold protobuf messages: `auth`, `meta`, `cluster` and `members`.
 
 use serde::{Deserialize, Serialize};
 
@@ -156,14 +156,4 @@ impl Member {
         let value = serde_json::to_vec(self).expect("strings and numbers are JSON");
         (format!("{:x}", self.id).into_bytes(), value)
     }
-}
-
-/// Decodes an entry of the bucket `members_removed`, which holds the ids of members that must not rejoin.
-pub fn decode_removed(key: &[u8], _value: &[u8]) -> Result<u64, InvalidRecord> {
-    let id = std::str::from_utf8(key).ok().and_then(|key| u64::from_str_radix(key, 16).ok());
-    id.ok_or(InvalidRecord::Malformed("member id"))
-}
-
-pub fn encode_removed(id: u64) -> Pair {
-    (format!("{id:x}").into_bytes(), b"removed".to_vec())
 }

@@ -13,12 +13,19 @@ fn read_all(file: &[u8]) -> Result<(), Error> {
     checksum_result.and(validate_result).and(read_result).and(hash_result).map(|_| ())
 }
 
+/// Overwrites the contents of the meta page at the start of `page`.
+fn install_meta(page: &mut [u8], meta: Meta) {
+    let mut bytes = Vec::new();
+    meta.write(&mut bytes);
+    page[HEADER_BYTES..][..META_BYTES].copy_from_slice(&bytes);
+}
+
 /// Random corruption must not make the reader panic or loop forever.
 #[test]
 fn random_damage_is_reported_or_harmless() {
     let files = [UNCOMPACTED_DB, COMPACTED_ONCE_DB, COMPACTED_TWICE_DB, NESTED_DB].map(load_fixture);
     let mut rng = Rng::new(11);
-    let mut detected = 0;
+    let mut detected_count = 0;
     for _ in 0..4_000 {
         let mut file = rng.pick(&files).clone();
         // Remove the checksum, which would detect every change.
@@ -42,14 +49,13 @@ fn random_damage_is_reported_or_harmless() {
         if rng.chance(0.1) && file.len() > 2048 {
             // Install a meta page that has a valid checksum but random contents.
             let mut number = || rng.next_u64() >> rng.below(64);
-            let [root, freelist, pages] = [number(), number(), number()];
-            let (page_size, mut bytes) = (1 << rng.between(10, 13), Vec::new());
-            Meta { page_size, root, freelist, page_count: pages, txid: u64::MAX }.write(&mut bytes);
-            file[HEADER_BYTES..HEADER_BYTES + META_BYTES].copy_from_slice(&bytes);
+            let [root, freelist, page_count] = [number(), number(), number()];
+            let page_size = 1 << rng.between(10, 13);
+            install_meta(&mut file, Meta { page_size, root, freelist, page_count, txid: u64::MAX });
         }
-        detected += u32::from(read_all(&file).is_err());
+        detected_count += u32::from(read_all(&file).is_err());
     }
-    assert!(detected > 1_000, "{detected} of 4000 files were found to be damaged");
+    assert!(detected_count > 1_000, "{detected_count} of 4000 files were found to be damaged");
 }
 
 #[test]
@@ -75,22 +81,19 @@ fn one_meta_page_is_enough() {
             assert!(read_buckets(&mut Database::open(&file[..]).unwrap()).unwrap() == expected);
         }
         let mut both_corrupt = file.clone();
-        (both_corrupt[HEADER_BYTES + 20], both_corrupt[size + HEADER_BYTES + 20]) =
-            (!both_corrupt[HEADER_BYTES + 20], !both_corrupt[size + HEADER_BYTES + 20]);
+        both_corrupt[HEADER_BYTES + 20] ^= 0xff;
+        both_corrupt[size + HEADER_BYTES + 20] ^= 0xff;
         assert!(matches!(Database::open(&both_corrupt[..]), Err(Error::NotEtcdFile(_))));
         for length in [0, 10, 79, 1000, size, 3 * size] {
             assert!(Database::open(&file[..length]).is_err());
         }
     }
-    let meta = |pages, txid| Meta { page_size: 4096, root: 3, freelist: 2, page_count: pages, txid };
-    for (first, second, pages) in [(5, 4, 4), (5, 6, 6)] {
+    let meta = |page_count, txid| Meta { page_size: 4096, root: 3, freelist: 2, page_count, txid };
+    for (first_txid, second_txid, page_count) in [(5, 4, 4), (5, 6, 6)] {
         let mut file = vec![0; 7 * 4096];
-        for (offset, meta) in [(0, meta(4, first)), (4096, meta(6, second))] {
-            let mut bytes = Vec::new();
-            meta.write(&mut bytes);
-            file[offset + HEADER_BYTES..offset + HEADER_BYTES + META_BYTES].copy_from_slice(&bytes);
-        }
-        assert_eq!(Database::open(&file[..]).unwrap().meta().page_count, pages);
+        install_meta(&mut file, meta(4, first_txid));
+        install_meta(&mut file[4096..], meta(6, second_txid));
+        assert_eq!(Database::open(&file[..]).unwrap().meta().page_count, page_count);
     }
 }
 
@@ -107,43 +110,25 @@ fn corruption_error(page: usize, offset: usize, bytes: &[u8]) -> String {
 
 #[test]
 fn errors_describe_the_corruption() {
-    let header = |id, kind, count, overflow| {
+    // Replace the header of a page.
+    for (page, (id, kind, count, overflow), expected) in [
+        (3, (4, LEAF_PAGE, 2, 0), "page 3: its header has the wrong page number"),
+        (3, (3, 16, 2, 0), "page 3: it is of kind 0x10, where a branch or a leaf should be"),
+        (3, (3, LEAF_PAGE, 0, 0), "page 3: it has no elements"),
+        (3, (3, LEAF_PAGE, 1, 0), "page 3: element 0 is malformed"),
+        (3, (3, LEAF_PAGE, 999, 0), "page 3: its 999 elements take more than its 4096 bytes"),
+        (3, (3, LEAF_PAGE, 2, 6), "page 3: its 6 overflow pages extend beyond the last page"),
+        (3, (3, LEAF_PAGE, 2, u32::MAX), "page 3: its 4294967295 overflow pages extend beyond the last page"),
+        (3, (3, LEAF_PAGE, 2, 1), "page 6: it refers to page 4, which is in use elsewhere"),
+        (3, (3, BRANCH_PAGE, 2, 0), "page 3: element 0 is malformed"),
+        (6, (6, BRANCH_PAGE, 0, 0), "page 6: it is a branch without elements"),
+    ] {
         let mut bytes = Vec::new();
         Header { id, kind, count, overflow }.write(&mut bytes);
-        bytes
-    };
+        assert_eq!(corruption_error(page, 0, &bytes), format!("bucket a, {expected}"));
+    }
     let assert_error =
         |page, offset, bytes: &[u8], expected: &str| assert_eq!(corruption_error(page, offset, bytes), expected);
-    assert_error(3, 0, &header(4, LEAF_PAGE, 2, 0), "bucket a, page 3: its header has the wrong page number");
-    assert_error(
-        3,
-        0,
-        &header(3, 16, 2, 0),
-        "bucket a, page 3: it is of kind 0x10, where a branch or a leaf should be",
-    );
-    assert_error(3, 0, &header(3, LEAF_PAGE, 0, 0), "bucket a, page 3: it has no elements");
-    assert_error(3, 0, &header(3, LEAF_PAGE, 1, 0), "bucket a, page 3: element 0 is malformed");
-    assert_error(
-        3,
-        0,
-        &header(3, LEAF_PAGE, 999, 0),
-        "bucket a, page 3: its 999 elements take more than its 4096 bytes",
-    );
-    assert_error(
-        3,
-        0,
-        &header(3, LEAF_PAGE, 2, 6),
-        "bucket a, page 3: its 6 overflow pages extend beyond the last page",
-    );
-    assert_error(
-        3,
-        0,
-        &header(3, LEAF_PAGE, 2, u32::MAX),
-        "bucket a, page 3: its 4294967295 overflow pages extend beyond the last page",
-    );
-    assert_error(3, 0, &header(3, LEAF_PAGE, 2, 1), "bucket a, page 6: it refers to page 4, which is in use elsewhere");
-    assert_error(3, 0, &header(3, BRANCH_PAGE, 2, 0), "bucket a, page 3: element 0 is malformed");
-    assert_error(6, 0, &header(6, BRANCH_PAGE, 0, 0), "bucket a, page 6: it is a branch without elements");
     // Corrupt the lengths of the first key and its value.
     assert_error(3, HEADER_BYTES + 8, &[0], "bucket a, page 3: element 0 is malformed");
     assert_error(3, HEADER_BYTES + 12, &[0xff; 4], "bucket a, page 3: element 0 is malformed");
@@ -158,10 +143,6 @@ fn errors_describe_the_corruption() {
     assert_error(6, HEADER_BYTES + 24, &[0xff; 8], "bucket a, page 6: it refers to page 18446744073709551615 of 9");
     // Clear the bucket flag of "b". Then point the root of "b" to a page of "a".
     assert_error(8, HEADER_BYTES + 16, &[0], "bucket (root), page 8: key b holds no bucket");
-    assert_error(
-        8,
-        HEADER_BYTES + 32 + 1 + 16 + 1,
-        &[3],
-        "bucket b, page 8: it refers to page 3, which is in use elsewhere",
-    );
+    let root_id_offset = HEADER_BYTES + 32 + 1 + 16 + 1;
+    assert_error(8, root_id_offset, &[3], "bucket b, page 8: it refers to page 3, which is in use elsewhere");
 }

@@ -40,24 +40,14 @@ fn trees_grow_level_by_level() {
     for count in (1..30).chain(1_400..1_480) {
         assert_round_trip(vec![bucket("a", pairs(count)), bucket("b", pairs(3))]);
     }
-    // Three levels of branches.
+    // This tree has three levels of branches.
     assert_round_trip(vec![bucket("a", pairs(200_000))]);
 }
 
 #[test]
 fn values_of_any_length_fit() {
-    let lengths = [
-        0,
-        1,
-        PAGE_BYTES - 49,
-        PAGE_BYTES - 48,
-        PAGE_BYTES - 47,
-        PAGE_BYTES,
-        3 * PAGE_BYTES - 48,
-        3 * PAGE_BYTES - 47,
-        1_500_000,
-    ];
-    for length in lengths {
+    let page_boundaries = [PAGE_BYTES - 49, PAGE_BYTES - 48, PAGE_BYTES - 47, 3 * PAGE_BYTES - 48, 3 * PAGE_BYTES - 47];
+    for length in [0, 1, PAGE_BYTES, 1_500_000].into_iter().chain(page_boundaries) {
         let pairs = (0..5u8).map(|n| (vec![n + 1; 16], vec![n; length]));
         assert_round_trip(vec![bucket("a", pairs)]);
     }
@@ -97,13 +87,7 @@ fn writing_fails_if_the_data_differs_from_the_plan() {
 /// two revisions hold many changes.
 fn sample_state(key_count: u64) -> Buckets {
     let mut changes = Vec::new();
-    let mut put = |revision: Revision, change: Change<'_>| {
-        let (mut pair, change) = (Pair::default(), Change { revision, ..change });
-        change.put_key(&mut pair.0);
-        change.put_value(&mut pair.1);
-        assert_eq!(pair.1.len(), change.value_len());
-        changes.push(pair);
-    };
+    let mut put = |revision: Revision, change: Change<'_>| changes.push(to_pair(&Change { revision, ..change }));
     for n in 0..key_count {
         let main = if n < key_count / 2 { n + 2 } else { key_count / 2 + 2 };
         let revision = Revision { main, sub: n.saturating_sub(key_count / 2) };
@@ -144,14 +128,14 @@ fn sample_state(key_count: u64) -> Buckets {
         (ALARM, vec![]),
         (CLUSTER, Cluster { version: "3.6.0".to_owned(), downgrade: None }.encode()),
         (MEMBERS, vec![member.encode()]),
-        (MEMBERS_REMOVED, vec![encode_removed(255)]),
+        (MEMBERS_REMOVED, vec![(b"ff".into(), b"removed".into())]),
     ];
     buckets.map(|(name, pairs)| (name.to_owned(), pairs)).into()
 }
 
 /// Buckets may be written in any order. The file lists them sorted by name.
 #[test]
-fn a_state_is_exported() {
+fn buckets_are_sorted_by_name() {
     let mut buckets = sample_state(10_000);
     let file = write_database(&buckets);
     buckets.sort();

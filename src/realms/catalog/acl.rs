@@ -53,10 +53,8 @@ impl State {
     /// All grants of one kind, ordered by id.
     pub fn grants(&self, kind: AclKind) -> impl Iterator<Item = (Id, Grant<'_>)> {
         let entries = self.table(TableId::Grants).ascend(Bound::Included(&[kind as u8]));
-        entries
-            .map(|(key, record)| (key.to_vec(), record))
-            .take_while(move |(key, _)| key[0] == kind as u8)
-            .filter_map(|(key, record)| Some((key[1..].try_into().ok()?, Grant::open(record)?)))
+        let entries = entries.take_while(move |(key, _)| key.starts_with(&[kind as u8]));
+        entries.filter_map(|(key, record)| Some((key.to_vec()[1..].try_into().ok()?, Grant::open(record)?)))
     }
 
     /// Encodes the names of the policies and roles that `grant` links to. See `OpResult::Grant`.
@@ -77,7 +75,7 @@ impl State {
         Some((id, Grant::open(record)?))
     }
 
-    /// Whether a session or token shares the first half of this id, which identifies its timer.
+    /// Whether a session or token has the same first half as `id`. That half identifies the timer, so it must be unique.
     pub(super) fn has_id_prefix(&self, id: &Id) -> bool {
         let id_prefix = id.first_chunk().expect("an id has 16 bytes");
         let session = self.table(TableId::Sessions).first_from(id_prefix);
@@ -88,7 +86,7 @@ impl State {
 
 impl Catalog {
     pub(super) fn apply_acl_op(&mut self, verb: Verb, kind: AclKind, id: Id, requested: Grant<'_>) -> OpOutcome {
-        let record = self.state.table(TableId::Grants).get(&acl_key(kind, &id)).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Grants, &acl_key(kind, &id));
         let old = record.as_deref().and_then(Grant::open);
         let name_owner = self.state.grant_id_by_name(kind, requested.name);
         let (index, now, wall_ms) = (self.execution.index, self.execution.now.0, self.execution.wall_ms);
@@ -107,32 +105,24 @@ impl Catalog {
                 };
             }
             (Verb::Cas, None) if name_owner.is_none() && requested.name.len() <= KEY_MAX => {
-                let (expires_ms, ttl) = match (requested.expires_ms, requested.ttl / 1_000_000) {
+                let (expires_ms, ttl_ms) = match (requested.expires_ms, requested.ttl / 1_000_000) {
                     (0, 0) => (0, 0),
-                    (0, ttl) => (wall_ms + ttl, ttl),
+                    (0, ttl_ms) => (wall_ms + ttl_ms, ttl_ms),
                     (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
                 };
-                if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl) {
+                if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl_ms) {
                     let limit_text =
-                        if ttl < *TOKEN_TTL_RANGE_MS.start() { "less than 1m0s" } else { "more than 24h0m0s" };
-                    let ttl_s = ttl as f64 / 1000.0;
+                        if ttl_ms < *TOKEN_TTL_RANGE_MS.start() { "less than 1m0s" } else { "more than 24h0m0s" };
+                    let ttl_s = ttl_ms as f64 / 1000.0;
                     return Err(format!("ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"));
                 }
                 if expires_ms > 0 && self.state.has_id_prefix(&id) {
                     return Ok(false);
                 }
-                Grant {
-                    create: index,
-                    created_ms: wall_ms,
-                    expires_ms,
-                    ttl: ttl * 1_000_000,
-                    issued_at: now,
-                    ..requested
-                }
+                let ttl = ttl_ms * 1_000_000;
+                Grant { create: index, created_ms: wall_ms, expires_ms, ttl, issued_at: now, ..requested }
             }
-            (Verb::Set, Some(old))
-                if kind == AclKind::Token || name_owner.is_none_or(|name_owner| name_owner == id) =>
-            {
+            (Verb::Set, Some(old)) if kind == AclKind::Token || name_owner.is_none_or(|owner| owner == id) => {
                 let Grant { create, created_ms, expires_ms, ttl, issued_at, .. } = old;
                 let name = if kind == AclKind::Token { old.name } else { requested.name };
                 Grant { name, create, created_ms, expires_ms, ttl, issued_at, ..requested }
@@ -141,9 +131,7 @@ impl Catalog {
         };
         if old.is_none_or(|old| !old.same_content(&new)) {
             let new = Grant { modify: index, ..new };
-            let mut record = Vec::new();
-            new.write(&mut record);
-            self.state.put(TableId::Grants, &acl_key(kind, &id), &record);
+            self.state.put(TableId::Grants, &acl_key(kind, &id), &new.encode());
             let names = self.state.table_mut(TableId::GrantNames);
             if let Some(old) = old {
                 names.remove(&acl_key(kind, old.name.as_bytes()));

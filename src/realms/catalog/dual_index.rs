@@ -16,6 +16,12 @@ fn by_number(number: u64, key: &[u8]) -> Vec<u8> {
     [b"n", &number.to_be_bytes()[..], key].concat()
 }
 
+/// The inverse of `by_number`.
+fn decode_by_number(table_key: &[u8]) -> Option<(u64, Vec<u8>)> {
+    let (number, key) = table_key.strip_prefix(b"n")?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*number), key.to_vec()))
+}
+
 fn decode_number(value: &[u8]) -> u64 {
     value.try_into().map_or(0, u64::from_le_bytes)
 }
@@ -37,7 +43,7 @@ pub fn remove(table: &mut Table, key: &[u8]) {
     }
 }
 
-/// A key that has this number.
+/// Returns a key that has this number.
 pub fn find_key(table: &Table, number: u64) -> Option<Vec<u8>> {
     let start = by_number(number, b"");
     let (found_key, _) = table.first_from(&start)?;
@@ -51,25 +57,16 @@ pub fn entries(table: &Table) -> impl Iterator<Item = (u64, Vec<u8>)> {
 
 /// The key with the smallest number.
 pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
-    let (found_key, _) = table.first_from(b"n")?;
-    let found_key = found_key.to_vec();
-    let (number, key) = found_key.strip_prefix(b"n")?.split_first_chunk()?;
-    Some((u64::from_be_bytes(*number), key.to_vec()))
+    decode_by_number(&table.first_from(b"n")?.0.to_vec())
 }
 
 /// The keys whose number is greater than `threshold`, ordered by number.
 pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
     let start = by_number(threshold.saturating_add(1), b"");
-    let records = table.ascend(Bound::Included(&start)).map(|(found_key, _)| found_key.to_vec());
-    records.map_while(|found_key| {
-        let (number, key) = found_key.strip_prefix(b"n")?.split_first_chunk()?;
-        Some((u64::from_be_bytes(*number), key.to_vec()))
-    })
+    table.ascend(Bound::Included(&start)).map_while(|(table_key, _)| decode_by_number(&table_key.to_vec()))
 }
 
 /// The largest number among the keys with this prefix.
 pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
-    let prefix = by_key(prefix);
-    let records = table.ascend(Bound::Included(&prefix)).take_while(|(key, _)| key.starts_with(&prefix));
-    records.map(|(_, value)| decode_number(value)).max().unwrap_or(0)
+    table.scan_prefix(&by_key(prefix)).map(|(_, value)| decode_number(value)).max().unwrap_or(0)
 }

@@ -12,7 +12,7 @@ pub fn format_uuid(id: &Id) -> String {
 }
 
 /// Quotes a key like Go's `%q`.
-fn quoted(key: &[u8]) -> String {
+pub(super) fn quoted(key: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(key))
 }
 
@@ -30,28 +30,8 @@ pub(super) fn permission_denied(token: Id, resource: Resource, access: Access, n
     format!("Permission denied: {caller} lacks permission '{}:{verb}'{name}{hint}", resource.as_str())
 }
 
-pub(super) fn key_too_long() -> String {
-    format!("a key has at most {} bytes", super::tables::KEY_MAX)
-}
-
 pub(super) fn invalid_session(id: &Id) -> String {
     format!("invalid session \"{}\"", format_uuid(id))
-}
-
-pub(super) fn lock_delay(key: &[u8]) -> String {
-    format!("failed to lock key {} due to lock delay", quoted(key))
-}
-
-pub(super) fn key_not_found(key: &[u8]) -> String {
-    format!("key {} doesn't exist", quoted(key))
-}
-
-pub(super) fn key_exists(key: &[u8]) -> String {
-    format!("key {} exists", quoted(key))
-}
-
-pub(super) fn tree_too_large(limit: usize) -> String {
-    format!("a transaction that writes reads at most {limit} keys with one operation; read them in one of their own")
 }
 
 pub(super) fn check_session(key: &[u8], entry: Option<Entry<'_>>, session: Option<Id>) -> Result<(), String> {
@@ -76,7 +56,7 @@ pub(super) fn check_index(key: &[u8], entry: Option<Entry<'_>>, index: u64) -> R
 /// Returns the error text for an operation whose condition did not hold in a transaction. Outside a transaction, the client gets
 /// `false` instead of an error.
 pub(super) fn condition_failed(op: &Op<'_>) -> String {
-    let action = |action: &Verb| if *action == Verb::DeleteCas { "delete" } else { "set" };
+    let action = |verb: &Verb| if *verb == Verb::DeleteCas { "delete" } else { "set" };
     match op {
         Op::Key(Verb::Lock, key, _) => format!("failed to lock key {}, lock is already held", quoted(key)),
         Op::Key(Verb::Unlock, key, _) => {

@@ -20,9 +20,7 @@ impl Catalog {
         if old.is_some_and(|old| old.same_content(&new)) {
             return;
         }
-        let mut record = Vec::new();
-        new.write(&mut record);
-        self.state.put(TableId::Coordinates, &key(&[coordinate.node]), &record);
+        self.state.put(TableId::Coordinates, &key(&[coordinate.node]), &new.encode());
         self.mark_changed(Topic::Coordinates);
     }
 
@@ -31,8 +29,7 @@ impl Catalog {
         if verb == Verb::Cas && old.map_or(1, |old| old.modify) != config.modify {
             return false;
         }
-        let mut record = Vec::new();
-        AutopilotConfig { create: old.map_or(index, |old| old.create), modify: index, ..config }.write(&mut record);
+        let record = AutopilotConfig { create: old.map_or(index, |old| old.create), modify: index, ..config }.encode();
         self.state.put(TableId::Meta, b"s", &record);
         self.execution.has_changed = true;
         true
@@ -40,14 +37,13 @@ impl Catalog {
 
     pub(super) fn fire_event(&mut self, event: Event<'_>) {
         let index = self.execution.index;
-        let mut record = Vec::new();
-        Event { create: index, modify: index, ..event }.write(&mut record);
+        let record = Event { create: index, modify: index, ..event }.encode();
         let events = self.state.table_mut(TableId::Events);
         events.put(&index.to_be_bytes(), &record);
         if events.len() > EVENTS_MAX
-            && let Some(oldest) = events.first_from(&[]).map(|(table_key, _)| table_key.to_vec())
+            && let Some(oldest_key) = events.first_from(&[]).map(|(table_key, _)| table_key.to_vec())
         {
-            events.remove(&oldest);
+            events.remove(&oldest_key);
         }
         self.execution.results.extend_from_slice(event.id);
         self.mark_changed(Topic::Events);

@@ -21,7 +21,7 @@ use super::{Catalog, State};
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects, Progress};
 
-/// The number of steps in one turn. Each changes a few records.
+/// The number of steps in one turn. Each step changes a few records.
 pub(super) const STEPS_PER_TURN: usize = 200;
 
 /// Converts a number of steps into work units. The fixed cost of a command covers the first step.
@@ -35,41 +35,28 @@ pub(super) type OpError = String;
 /// An operation's result: whether its condition held.
 pub(super) type OpOutcome = Result<bool, OpError>;
 
-/// Cascading work of an operation. A step repeats until it has no record left.
+/// The cascading work of an operation. A step repeats until it has processed all its records.
 pub(super) enum Step {
     /// Deletes the keys with this prefix.
     DeleteTree(Vec<u8>),
     /// Releases or deletes the keys that an ended session held.
-    ReleaseLocks {
-        id: Id,
-        lock_delay: u64,
-        delete_keys: bool,
-    },
+    ReleaseLocks { id: Id, lock_delay: u64, delete_keys: bool },
     /// Ends the sessions whose keys in `SessionBindings` have this prefix.
     InvalidateSessions(Vec<u8>),
     /// Deletes a node's checks whose keys in `ChecksByService` have this prefix.
-    DeleteChecks {
-        node: String,
-        prefix: Vec<u8>,
-    },
+    DeleteChecks { node: String, prefix: Vec<u8> },
     /// Deletes a node's services.
     DeleteServices(String),
     /// Deletes the prepared queries of an ended session.
     DeleteQueries(Id),
-    /// Applies the encoded operations of a restore, starting at `offset`. `ReplayStaged` does so for each group of operations in
-    /// its table.
-    Replay {
-        ops: Vec<u8>,
-        offset: usize,
-    },
+    /// Applies the encoded operations of a restore, starting at `offset`.
+    Replay { ops: Vec<u8>, offset: usize },
+    /// Queues a `Replay` for each staged slice of a restore.
     ReplayStaged(Box<Table>),
     /// Deletes expired keys.
     ExpireKeys,
     /// Wakes queries on each service of a node, starting at the key `next_key`.
-    NotifyServices {
-        node: String,
-        next_key: Vec<u8>,
-    },
+    NotifyServices { node: String, next_key: Vec<u8> },
 }
 
 #[derive(Default)]
@@ -86,10 +73,11 @@ pub(super) struct Execution {
     caller: Option<Caller>,
     pub has_changed: bool,
     steps: Vec<Step>,
-    /// One bit for each `Topic` that this command has changed. `notifications` holds all other notifications, encoded.
+    /// One bit for each `Topic` that this command has changed.
     changed_topics: u32,
+    /// The encoded notifications for keys, nodes and services.
     notifications: Vec<u8>,
-    /// Notifications were skipped because there was no subscriber. If a reader subscribes before the command ends, it gets
+    /// Whether notifications were skipped for lack of a subscriber. If a reader subscribes before the command ends, it gets
     /// `Notification::All` instead.
     has_skipped_notifications: bool,
     /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
@@ -103,16 +91,16 @@ pub(super) struct Execution {
     /// The encoded errors. If there are any, they replace `results` as the reply's body.
     errors: Vec<u8>,
     pub results: Vec<u8>,
-    /// The state before the command. It is not kept for a single operation on one key.
-    saved_state: Option<Arc<State>>,
-    is_running: bool,
+    /// The state before the running command. A single operation on one key does not save it.
+    pub saved_state: Option<Arc<State>>,
+    pub is_running: bool,
     usage: Usage,
     /// The node that `notify_services` was last called for.
     last_notified_node: String,
 }
 
 impl Execution {
-    /// The create index of a record being written. `old` is that of the existing record.
+    /// Returns the create index for a record that is being written. `old` is the create index of the existing record.
     pub fn create_index_for(&self, old: Option<u64>) -> u64 {
         old.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
     }
@@ -154,20 +142,11 @@ impl Catalog {
         self.notify(Notification::for_named_topic(tag, &topic[1..]));
     }
 
-    pub(super) fn is_running(&self) -> bool {
-        self.execution.is_running
-    }
-
     /// Saves the current state, for readers and for rollback, until the command ends.
     pub(super) fn save_state(&mut self) {
         if self.execution.saved_state.is_none() {
             self.execution.saved_state = Some(Arc::new(self.state.view()));
         }
-    }
-
-    /// The state before the running command, if it was saved.
-    pub(super) fn saved_state(&self) -> Option<&Arc<State>> {
-        self.execution.saved_state.as_ref().filter(|_| self.execution.is_running)
     }
 
     pub(super) fn begin_command(&mut self, ctx: &ApplyContext) {
@@ -204,17 +183,17 @@ impl Catalog {
         self.execution.offset = self.execution.offset.max(payload.len() - header.0.len());
         // Each iteration finishes the cascading steps of the previous operation, and then applies the next operation. The
         // function may return `Pending` between the two, because `self.execution` holds all progress.
-        let mut steps_left = STEPS_PER_TURN;
+        let mut remaining_steps = STEPS_PER_TURN;
         loop {
             let mut fields = FieldReader(payload.get(self.execution.offset..).unwrap_or_default());
             if !self.execution.errors.is_empty() {
                 self.execution.steps.clear(); // The rollback would undo these steps anyway.
             }
-            let budget = steps_left;
-            let has_finished = self.run_steps(&mut steps_left);
+            let initial_steps = remaining_steps;
+            let has_finished = self.run_steps(&mut remaining_steps);
             if is_txn
                 && !fields.0.is_empty()
-                && let Err(error) = self.execution.usage.add_cascade(budget - steps_left)
+                && let Err(error) = self.execution.usage.add_cascade(initial_steps - remaining_steps)
             {
                 ops::put_error(&mut self.execution.errors, self.execution.op_index - 1, &error);
                 break;
@@ -225,7 +204,7 @@ impl Catalog {
             if fields.0.is_empty() {
                 break;
             }
-            if steps_left == 0 {
+            if remaining_steps == 0 {
                 return Progress::Pending;
             }
             let Some(op) = Op::take(&mut fields) else {
@@ -234,16 +213,17 @@ impl Catalog {
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             };
-            // Saving the state makes later writes copy their pages. A last operation on one key skips that cost: if the command
-            // has no earlier operation, there is nothing to roll back, and otherwise the state is already saved.
-            let is_small = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
-            if !(is_small && fields.0.is_empty()) {
+            // Saving the state makes later writes copy their pages, so avoid it if the last operation affects only one key. If
+            // that operation is also the first, there is nothing to roll back. Otherwise the state is already saved.
+            let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
+            if !(is_single_key && fields.0.is_empty()) {
                 self.save_state();
             }
             self.execution.offset = payload.len() - fields.0.len();
-            let steps = self.execution.usage.steps(&self.execution.results);
+            let prior_steps = self.execution.usage.steps(&self.execution.results);
             let outcome = self.apply_op(&op, is_txn);
-            steps_left = steps_left.saturating_sub(1 + self.execution.usage.steps(&self.execution.results) - steps);
+            remaining_steps =
+                remaining_steps.saturating_sub(1 + self.execution.usage.steps(&self.execution.results) - prior_steps);
             let returns_result = matches!(
                 op,
                 Op::CreateSession(..) | Op::Query(..) | Op::FireEvent(_) | Op::Grant(..) | Op::Bootstrap(..)
@@ -251,20 +231,18 @@ impl Catalog {
             if !is_txn && !returns_result {
                 self.execution.results.clear();
             }
-            // In a transaction, an unmet condition is an error, which rolls back all operations.
-            let outcome = if is_txn {
-                outcome.and_then(|outcome| if outcome { Ok(true) } else { Err(condition_failed(&op)) })
-            } else {
-                outcome
-            };
             match outcome {
                 Ok(true) => {}
+                // In a transaction, an unmet condition is an error, which rolls back all operations.
+                Ok(false) if is_txn => {
+                    ops::put_error(&mut self.execution.errors, self.execution.op_index, &condition_failed(&op))
+                }
                 Ok(false) => self.execution.flags |= CONDITION_FAILED,
                 Err(error) => ops::put_error(&mut self.execution.errors, self.execution.op_index, &error),
             }
             self.execution.op_index += 1;
         }
-        effects.work = steps_to_work(STEPS_PER_TURN - steps_left);
+        effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
         if !self.execution.errors.is_empty() {
             self.roll_back();
             self.execution.flags = REJECTED;
@@ -284,7 +262,8 @@ impl Catalog {
         if let Some(saved_state) = self.execution.saved_state.take() {
             self.state.roll_back(&saved_state);
         }
-        (self.execution.has_changed, self.execution.changed_topics) = (false, 0);
+        self.execution.has_changed = false;
+        self.execution.changed_topics = 0;
         self.execution.notifications.clear();
         self.execution.has_skipped_notifications = false;
         self.execution.timers.clear();
@@ -349,134 +328,93 @@ impl Catalog {
             return Ok(true);
         }
         match *op {
-            Op::Key(verb, key, entry) => self.apply_key_op(verb, key, entry, is_txn),
-            Op::Node(verb, node) => self.apply_node_op(verb, node),
-            Op::Service(verb, node, service) => self.apply_service_op(verb, node, service),
-            Op::Check(verb, node, check) => self.apply_check_op(verb, node, check),
-            Op::CheckStatus(node, check) => self.set_status(node, check),
-            Op::CreateSession(id, session) => self.create_session(id, session),
-            Op::DestroySession(id) => {
-                self.destroy_session(&id);
-                Ok(true)
-            }
-            Op::SetCoordinate(coordinate) => {
-                self.set_coordinate(coordinate);
-                Ok(true)
-            }
-            Op::Query(verb, id, query) => self.apply_query_op(verb, &id, query),
-            Op::FireEvent(event) => {
-                self.fire_event(event);
-                Ok(true)
-            }
-            Op::Autopilot(verb, setting) => Ok(self.set_autopilot_config(verb, setting)),
+            Op::Key(verb, key, entry) => return self.apply_key_op(verb, key, entry, is_txn),
+            Op::Node(verb, node) => return self.apply_node_op(verb, node),
+            Op::Service(verb, node, service) => return self.apply_service_op(verb, node, service),
+            Op::Check(verb, node, check) => return self.apply_check_op(verb, node, check),
+            Op::CheckStatus(node, check) => return self.set_status(node, check),
+            Op::CreateSession(id, session) => return self.create_session(id, session),
+            Op::Query(verb, id, query) => return self.apply_query_op(verb, &id, query),
+            Op::Autopilot(verb, config) => return Ok(self.set_autopilot_config(verb, config)),
+            Op::Grant(verb, kind, id, grant) => return self.apply_acl_op(verb, kind, id, grant),
+            Op::Bootstrap(reset_index, id, grant) => return self.bootstrap(reset_index, id, grant),
+            Op::ServerAlive(node) => return self.start_server_timer(node),
+            Op::ProbeResult(server, node, check) => return self.apply_probe_result(server, node, check),
+            // The remaining operations have no condition that could fail.
+            Op::DestroySession(id) => self.destroy_session(&id),
+            Op::SetCoordinate(coordinate) => self.set_coordinate(coordinate),
+            Op::FireEvent(event) => self.fire_event(event),
             Op::SetIndexes(create_index, modify_index) => {
-                (self.execution.create_index, self.execution.index) = (create_index, modify_index);
-                Ok(true)
+                self.execution.create_index = create_index;
+                self.execution.index = modify_index;
             }
-            Op::SetKeyTtl(key, ttl) => {
-                if self.execution.flags & CONDITION_FAILED == 0 {
-                    self.set_key_ttl(key, ttl);
-                }
-                Ok(true)
-            }
+            Op::SetKeyTtl(..) if self.execution.flags & CONDITION_FAILED != 0 => {}
+            Op::SetKeyTtl(key, ttl) => self.set_key_ttl(key, ttl),
             Op::RegisterHost(node, check) => {
                 if self.state.node_by_address(node.address).is_none() && self.state.node(node.name).is_none() {
                     self.put_node(node)?;
                     self.put_check(node.name, check)?;
                 }
-                Ok(true)
             }
-            Op::Grant(verb, kind, id, grant) => self.apply_acl_op(verb, kind, id, grant),
-            Op::Bootstrap(reset_index, id, grant) => self.bootstrap(reset_index, id, grant),
-            Op::ServerAlive(node) => self.start_server_timer(node),
-            Op::ProbeResult(server, node, check) => self.apply_probe_result(server, node, check),
         }
+        Ok(true)
     }
 
-    /// Runs up to `steps_left` steps. Returns true if none remain.
-    pub(super) fn run_steps(&mut self, steps_left: &mut usize) -> bool {
+    /// Runs up to `remaining_steps` steps. Returns true if none remain.
+    pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
         while let Some(mut step) = self.execution.steps.pop() {
-            if *steps_left == 0 {
+            if *remaining_steps == 0 {
                 self.execution.steps.push(step);
                 return false;
             }
-            *steps_left -= 1;
+            *remaining_steps -= 1;
             // Steps that this step adds run before its next repetition.
             let position = self.execution.steps.len();
-            if self.run_step(&mut step) {
+            if self.run_step(&mut step).is_some() {
                 self.execution.steps.insert(position, step);
             }
         }
         true
     }
 
-    /// Processes the step's next record. Returns false if there was none.
-    fn run_step(&mut self, step: &mut Step) -> bool {
+    /// Processes the step's next record. Returns `None` if the step has no more records.
+    fn run_step(&mut self, step: &mut Step) -> Option<()> {
+        let last_name = |table_key: &[u8]| {
+            let name = table_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+            String::from_utf8_lossy(name).into_owned()
+        };
         match step {
-            Step::DeleteTree(prefix) => match self.first_key_with_prefix(TableId::Keys, prefix) {
-                Some(key) => {
-                    self.remove_key(&key, false);
-                    true
-                }
-                None => false,
-            },
+            Step::DeleteTree(prefix) => self.remove_key(&self.first_key_with_prefix(TableId::Keys, prefix)?, false),
             Step::ReleaseLocks { id, lock_delay, delete_keys } => {
-                match self.first_key_with_prefix(TableId::SessionLocks, id) {
-                    Some(lock_key) => {
-                        self.release_lock(id, &lock_key[id.len()..], *lock_delay, *delete_keys);
-                        true
-                    }
-                    None => false,
-                }
+                let lock_key = self.first_key_with_prefix(TableId::SessionLocks, id)?;
+                self.release_lock(id, &lock_key[id.len()..], *lock_delay, *delete_keys);
             }
-            Step::InvalidateSessions(prefix) => match self.first_key_with_prefix(TableId::SessionBindings, prefix) {
-                Some(binding_key) => {
-                    self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
-                    true
-                }
-                None => false,
-            },
-            Step::DeleteChecks { node, prefix } => match self.first_key_with_prefix(TableId::ChecksByService, prefix) {
-                Some(found_key) => {
-                    let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
-                    self.delete_check(node, &String::from_utf8_lossy(id));
-                    true
-                }
-                None => false,
-            },
-            Step::DeleteServices(node) => match self.first_key_with_prefix(TableId::Services, &key(&[node, ""])) {
-                Some(found_key) => {
-                    let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
-                    self.delete_service(node, &String::from_utf8_lossy(id));
-                    true
-                }
-                None => false,
-            },
-            Step::Replay { ops, offset } => self.replay(ops, offset),
-            Step::ReplayStaged(staged) => self.schedule_staged_slice(staged),
-            Step::ExpireKeys => self.expire_next_key(),
-            Step::DeleteQueries(session) => match self.first_session_query(session) {
-                Some(id) => {
-                    self.delete_query(&id);
-                    true
-                }
-                None => false,
-            },
+            Step::InvalidateSessions(prefix) => {
+                let binding_key = self.first_key_with_prefix(TableId::SessionBindings, prefix)?;
+                self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
+            }
+            Step::DeleteChecks { node, prefix } => {
+                let check_key = self.first_key_with_prefix(TableId::ChecksByService, prefix)?;
+                self.delete_check(node, &last_name(&check_key));
+            }
+            Step::DeleteServices(node) => {
+                let service_key = self.first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
+                self.delete_service(node, &last_name(&service_key));
+            }
+            Step::Replay { ops, offset } => self.replay(ops, offset)?,
+            Step::ReplayStaged(staged) => self.schedule_staged_slice(staged)?,
+            Step::ExpireKeys => self.expire_next_key()?,
+            Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
             Step::NotifyServices { node, next_key } => {
                 let prefix = key(&[node, ""]);
-                let table = self.state.table(TableId::Services);
-                let Some((found_key, record)) = table.first_from((&*next_key).max(&prefix)) else {
-                    return false;
-                };
-                if !found_key.starts_with(&prefix) {
-                    return false;
-                }
-                *next_key = [&found_key.to_vec()[..], &[0]].concat();
+                let next_service = self.state.table(TableId::Services).first_from((&*next_key).max(&prefix));
+                let (service_key, record) = next_service.filter(|(service_key, _)| service_key.starts_with(&prefix))?;
+                *next_key = [&service_key.to_vec()[..], &[0]].concat();
                 let name = Service::open(record).map_or("", |service| service.name).to_string();
                 self.mark_named_changed(b's', &name);
-                true
             }
         }
+        Some(())
     }
 
     pub(super) fn first_key_with_prefix(&self, table_id: TableId, prefix: &[u8]) -> Option<Vec<u8>> {

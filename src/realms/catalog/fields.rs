@@ -7,9 +7,7 @@ pub struct FieldReader<'a>(pub &'a [u8]);
 
 impl<'a> FieldReader<'a> {
     pub fn byte(&mut self) -> Option<u8> {
-        let (byte, rest) = self.0.split_first()?;
-        self.0 = rest;
-        Some(*byte)
+        self.array().map(|[byte]| byte)
     }
 
     pub fn number(&mut self) -> Option<u64> {

@@ -16,19 +16,19 @@ use crate::{Effects, Progress};
 /// A server counts as dead after this time without a heartbeat.
 const SERVER_TIMEOUT: Nanos = Nanos(800_000_000);
 
-/// The kinds of timers. On expiry, `CheckTtl` makes a check critical, `Deregister` deregisters its service, and `Server` marks a server
-/// as dead.
+/// The kinds of timers. A timer's key begins with its kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TimerKind {
+    /// Makes a check critical.
     CheckTtl,
+    /// Deregisters the service of a check that has stayed critical.
     Deregister,
+    /// Marks a server as dead.
     Server,
 }
 
 fn timer_key(kind: TimerKind, node: &str, check: &str) -> Vec<u8> {
-    let mut table_key = key(&[node, check]);
-    table_key.insert(0, kind as u8);
-    table_key
+    [&[kind as u8][..], &key(&[node, check])].concat()
 }
 
 impl State {
@@ -44,13 +44,13 @@ impl State {
 }
 
 impl Catalog {
-    fn start_timer(&mut self, table_key: &[u8], timeout: u64) {
+    fn start_timer(&mut self, table_key: &[u8], timeout_ns: u64) {
         self.stop_timer(table_key);
         self.execution.has_changed = true;
         // The id combines the command's index with a 16-bit count of its timer changes, so every replica derives the same id.
         let timer_id = self.execution.index << 16 | self.execution.heartbeats.len() as u64 & 0xffff;
         dual_index::set(&mut self.state, TableId::Heartbeats, table_key, timer_id);
-        self.execution.heartbeats.push((timer_id, Nanos(timeout)));
+        self.execution.heartbeats.push((timer_id, Nanos(timeout_ns)));
     }
 
     fn stop_timer(&mut self, table_key: &[u8]) {
@@ -126,7 +126,7 @@ impl Catalog {
     }
 
     fn expire_check(&mut self, node: &str, id: &str) {
-        let record = self.state.table(TableId::Checks).get(&key(&[node, id])).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Checks, &key(&[node, id]));
         let Some(old) = record.as_deref().and_then(Check::open) else { return };
         let output = match old.output {
             "" => "TTL expired".into(),

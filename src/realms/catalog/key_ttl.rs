@@ -1,5 +1,5 @@
-//! Keys with a TTL. A key is deleted when its TTL expires, and never earlier, unless it is written again. TTLs use the cluster's
-//! time, which continues across leader changes.
+//! Keys with a TTL. A key is deleted when its TTL expires, never earlier. Writing the key again clears its TTL. TTLs use the
+//! cluster's time, which continues across leader changes.
 
 use quorate_base::Nanos;
 
@@ -12,20 +12,17 @@ impl Catalog {
         dual_index::set(&mut self.state, TableId::KeyTtls, key, expires_at);
     }
 
-    /// Deletes the next expired key. Returns false if there is none.
-    pub(super) fn expire_next_key(&mut self) -> bool {
+    /// Deletes the next expired key. Returns `None` if no key has expired.
+    pub(super) fn expire_next_key(&mut self) -> Option<()> {
         self.is_key_expiry_pending = false;
         let expiries = self.state.table_mut(TableId::KeyTtls);
-        let Some((_, key)) = dual_index::first(expiries).filter(|(expires_at, _)| *expires_at <= self.execution.now.0)
-        else {
-            return false;
-        };
+        let (_, key) = dual_index::first(expiries).filter(|(expires_at, _)| *expires_at <= self.execution.now.0)?;
         dual_index::remove(expiries, &key);
         self.remove_key(&key, true);
-        true
+        Some(())
     }
 
-    /// When the leader must propose the next `EXPIRE_KEYS`.
+    /// The time at which the leader must propose the next `EXPIRE_KEYS`.
     pub(super) fn next_key_expiry(&self) -> Nanos {
         let expiries = self.state.table(TableId::KeyTtls);
         match self.is_key_expiry_pending || expiries.is_empty() {

@@ -1,7 +1,7 @@
 //! The key-value store, with flags and session locks.
 //!
-//! A key's `LockIndex` never decreases while the key exists, so key, index and session form a fencing token. Consul resets it on
-//! every plain write.
+//! A key's `LockIndex` never decreases while the key exists, so key, index and session form a fencing token. In Consul, by
+//! contrast, every plain write resets the `LockIndex`.
 
 use super::execution::{OpOutcome, Step};
 use super::ops::{OpResult, Verb};
@@ -22,58 +22,50 @@ pub(super) fn tombstone_key(key: &[u8], is_tree: bool) -> Vec<u8> {
 impl Catalog {
     pub(super) fn apply_key_op(&mut self, verb: Verb, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
         if key.len() > KEY_MAX {
-            return Err(errors::key_too_long());
+            return Err(format!("a key has at most {KEY_MAX} bytes"));
         }
         let old = self.state.entry(key);
         let modify_index = old.map(|old| old.modify);
-        let succeeded = match verb {
-            Verb::Set => true,
-            // Index 0 requires that the key does not exist.
-            Verb::Cas => modify_index.unwrap_or(0) == entry.modify,
+        match verb {
+            Verb::Set | Verb::Cas => {
+                // For `Cas`, index 0 requires that the key does not exist.
+                let is_match = modify_index.unwrap_or(0) == entry.modify;
+                if verb == Verb::Cas && !is_match {
+                    return Ok(false);
+                }
+                self.put_key(key, entry, old.and_then(|old| old.session));
+                self.on_key_written(key, is_txn);
+            }
             Verb::Lock => return self.lock(key, entry, is_txn),
             Verb::Unlock => {
                 let holder = entry.session.ok_or("missing session")?;
-                let is_held = old.is_some_and(|old| old.session == Some(holder));
-                if is_held {
-                    self.put_key(key, entry, None);
-                    self.on_key_written(key, is_txn);
+                if old.and_then(|old| old.session) != Some(holder) {
+                    return Ok(false);
                 }
-                return Ok(is_held);
+                self.put_key(key, entry, None);
+                self.on_key_written(key, is_txn);
             }
-            Verb::Delete => {
-                self.remove_key(key, true);
-                return Ok(true);
-            }
-            Verb::DeleteCas => {
-                let is_match = modify_index == Some(entry.modify);
-                if is_match {
-                    self.remove_key(key, true);
-                }
-                return Ok(is_match || modify_index.is_none());
-            }
+            Verb::DeleteCas if modify_index.is_some_and(|index| index != entry.modify) => return Ok(false),
+            Verb::Delete | Verb::DeleteCas => self.remove_key(key, true),
+            Verb::DeleteTree if self.state.entries(key, b"").next().is_none() => {}
             Verb::DeleteTree => {
-                if self.state.entries(key, b"").next().is_some() {
-                    self.mark_changed(Topic::Keys);
-                    self.notify(Notification::Tree(key));
-                    self.add_tombstone(key, true);
-                    self.execution.push_step(Step::DeleteTree(key.to_vec()));
-                }
-                return Ok(true);
+                self.mark_changed(Topic::Keys);
+                self.notify(Notification::Tree(key));
+                self.add_tombstone(key, true);
+                self.execution.push_step(Step::DeleteTree(key.to_vec()));
             }
             _ => return Ok(false), // `execute_read` handles the read-only verbs.
-        };
-        if succeeded {
-            let holder = old.and_then(|old| old.session);
-            self.put_key(key, entry, holder);
-            self.on_key_written(key, is_txn);
         }
-        Ok(succeeded)
+        Ok(true)
     }
 
     fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
         let now = self.execution.now;
         if dual_index::get(self.state.table(TableId::LockDelays), key).is_some_and(|deadline| deadline > now.0) {
-            return if is_txn { Err(errors::lock_delay(key)) } else { Ok(false) };
+            if is_txn {
+                return Err(format!("failed to lock key {} due to lock delay", errors::quoted(key)));
+            }
+            return Ok(false);
         }
         let session = entry.session.ok_or("missing session")?;
         if self.state.session(&session).is_none() {
@@ -142,9 +134,9 @@ impl Catalog {
         dual_index::set(&mut self.state, TableId::Tombstones, &tombstone_key(key, is_tree), index);
         let tombstones = self.state.table_mut(TableId::Tombstones);
         if tombstones.len() > TOMBSTONE_RECORDS_MAX
-            && let Some((index, oldest)) = dual_index::first(tombstones)
+            && let Some((index, oldest_key)) = dual_index::first(tombstones)
         {
-            dual_index::remove(tombstones, &oldest);
+            dual_index::remove(tombstones, &oldest_key);
             self.state.reaped_index = self.state.reaped_index.max(index);
         }
     }
@@ -153,7 +145,7 @@ impl Catalog {
     pub(super) fn release_lock(&mut self, id: &Id, key: &[u8], lock_delay: u64, delete_keys: bool) {
         if delete_keys {
             self.remove_key(key, true);
-        } else if let Some(record) = self.state.table(TableId::Keys).get(key).map(<[u8]>::to_vec)
+        } else if let Some(record) = self.state.copy_record(TableId::Keys, key)
             && let Some(old) = Entry::open(&record)
         {
             self.put_key(key, old, None);

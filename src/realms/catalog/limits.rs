@@ -1,5 +1,5 @@
-//! The limits of a transaction that writes. Every member executes it, and other writes wait meanwhile, so a small request must
-//! not cause much work or a large reply.
+//! The limits of a transaction that writes. Every member executes such a transaction while other writes wait, so a small request
+//! must not cause much work or a large reply.
 
 use super::State;
 use super::execution::OpError;
@@ -90,7 +90,9 @@ impl Usage {
             }
             visible_keys += 1;
             if visible_keys > TREE_KEYS_MAX {
-                return Err(super::errors::tree_too_large(TREE_KEYS_MAX));
+                return Err(format!(
+                    "a transaction that writes reads at most {TREE_KEYS_MAX} keys with one operation; read them in one of their own"
+                ));
             }
             if !self.has_dropped_results() {
                 OpResult::Key(&key, entry).write(results);

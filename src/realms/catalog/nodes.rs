@@ -18,16 +18,10 @@ impl Catalog {
             Verb::Cas if self.state.node(requested.name).map_or(0, |old| old.modify) == requested.modify => {
                 self.put_node(requested)?;
             }
-            Verb::Delete => {
+            Verb::DeleteCas if modify_index != Some(requested.modify) => return Ok(false),
+            Verb::Delete | Verb::DeleteCas => {
                 self.delete_node(requested.name);
                 return Ok(true);
-            }
-            Verb::DeleteCas => {
-                let is_match = modify_index == Some(requested.modify);
-                if is_match {
-                    self.delete_node(requested.name);
-                }
-                return Ok(is_match);
             }
             _ => return Ok(false),
         }
@@ -44,27 +38,26 @@ impl Catalog {
             return Err("Must provide node".into());
         }
         if !requested.id.is_empty() {
-            let existing = self.state.node_by_id(requested.id).map(|existing| existing.name.to_string());
-            self.check_name(&requested, existing.is_none())?;
-            if let Some(old_name) = existing.filter(|existing| !existing.eq_ignore_ascii_case(requested.name)) {
+            let existing_name = self.state.node_by_id(requested.id).map(|existing_name| existing_name.name.to_string());
+            self.check_name(&requested, existing_name.is_none())?;
+            if let Some(old_name) =
+                existing_name.filter(|existing_name| !existing_name.eq_ignore_ascii_case(requested.name))
+            {
                 self.delete_node(&old_name); // The node was renamed.
             }
         }
-        let record = self.state.table(TableId::Nodes).get(&key(&[requested.name])).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Nodes, &key(&[requested.name]));
         let old = record.as_deref().and_then(Node::open);
         if old.is_some_and(|old| old.same_content(&requested)) {
             return Ok(());
         }
-        let index = self.execution.index;
-        let node =
-            Node { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
+        let create = self.execution.create_index_for(old.map(|old| old.create));
+        let node = Node { create, modify: self.execution.index, ..requested };
         if let Some(old) = old {
             self.unindex_node(&old);
         }
         let name = key(&[node.name]);
-        let mut record = Vec::new();
-        node.write(&mut record);
-        self.state.put(TableId::Nodes, &name, &record);
+        self.state.put(TableId::Nodes, &name, &node.encode());
         self.state.put(TableId::NodeIndex, &node_address_key(node.address, Some(node.create)), &name);
         if !node.id.is_empty() {
             self.state.put(TableId::NodeIndex, &node_id_key(node.id), &name);
@@ -103,7 +96,7 @@ impl Catalog {
 
     /// Deletes a node. Later steps delete its services, checks and sessions.
     fn delete_node(&mut self, name: &str) {
-        let record = self.state.table(TableId::Nodes).get(&key(&[name])).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Nodes, &key(&[name]));
         let Some(node) = record.as_deref().and_then(Node::open) else { return };
         self.unindex_node(&node);
         self.state.table_mut(TableId::Nodes).remove(&key(&[name]));

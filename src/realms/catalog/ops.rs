@@ -16,7 +16,7 @@ pub const WRITE: u8 = 1;
 /// Renews sessions. The payload has a caller and an id for each. The reply has a tag for each: 0 if the session does not exist, 1
 /// followed by its record, or 2 followed by a permission error.
 pub const RENEW: u8 = 2;
-/// The leader expires a session or token. Payload: its id and the time of its last renewal. A later renewal voids the command.
+/// Expires a session or token. Payload: its id and the time of its last renewal. A later renewal voids the command.
 pub const EXPIRE: u8 = 3;
 
 /// Stores one slice (a numbered group of operations) for a later `RESTORE`. Payload: the restore's id, the slice's number,
@@ -26,9 +26,9 @@ pub const STAGE_RESTORE: u8 = 12;
 pub const ABORT_RESTORE: u64 = u64::MAX;
 /// Replaces the catalog with the staged operations. Payload: the restore's id and the snapshot's highest index.
 pub const RESTORE: u8 = 13;
-/// The leader deletes the keys whose TTL has expired.
+/// Deletes the keys whose TTL has expired. Only the leader proposes this command.
 pub const EXPIRE_KEYS: u8 = 14;
-/// The leader reports a missed heartbeat. See the module `heartbeats`.
+/// Reports a missed heartbeat. Only the leader proposes this command. See the module `heartbeats`.
 pub const HEARTBEAT_MISSED: u8 = 8;
 
 /// The flag that makes a `WRITE` a transaction.
@@ -109,7 +109,7 @@ pub enum Op<'a> {
     SetIndexes(u64, u64),
     /// Gives a key a TTL in nanoseconds, if all earlier conditions held. The next write of the key clears it.
     SetKeyTtl(&'a [u8], u64),
-    /// Registers a client's host with its `serfHealth` check, unless the host already has a node. This needs no separate
+    /// Registers a client's host with its `serfHealth` check, unless the host already has a node. The operation needs no separate
     /// permission.
     RegisterHost(Node<'a>, Check<'a>),
     /// Acts on an ACL record, such as a policy, role or token. `Cas` creates it, `Set` updates it, `Delete` removes it, and
@@ -213,9 +213,9 @@ impl<'a> Op<'a> {
                 out.push(FIRE_EVENT);
                 event.write(out);
             }
-            Op::Autopilot(verb, setting) => {
+            Op::Autopilot(verb, config) => {
                 out.extend([AUTOPILOT, *verb as u8]);
-                setting.write(out);
+                config.write(out);
             }
             Op::SetIndexes(create, modify) => {
                 out.push(SET_INDEXES);

@@ -27,14 +27,14 @@ pub fn owners<'a>(servers: &[Server<'a>], node: &str, check: &str) -> [Option<Se
     }
     let weight = |server: &&Server<'_>| hash128(&key(&[server, node, check]));
     let first = servers.iter().max_by_key(weight).copied();
-    let others = servers.iter().filter(|server| Some(**server) != first && check == SERF_CHECK_ID);
-    [first, others.max_by_key(weight).copied()]
+    let other_servers = servers.iter().filter(|server| Some(**server) != first && check == SERF_CHECK_ID);
+    [first, other_servers.max_by_key(weight).copied()]
 }
 
 impl Catalog {
     pub(super) fn apply_probe_result(&mut self, server: &str, node: &str, result: Check<'_>) -> OpOutcome {
         let owners = owners(&self.state.servers(), node, result.id).map(|owner| owner.map(str::to_owned));
-        let record = self.state.table(TableId::Checks).get(&key(&[node, result.id])).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Checks, &key(&[node, result.id]));
         let old = record.as_deref().and_then(Check::open).filter(|old| !old.probe.is_empty());
         let Some(old) = old.filter(|_| owners.iter().flatten().any(|owner| owner == server)) else {
             return Ok(false);

@@ -10,7 +10,7 @@ use super::ops::{self, Op, Verb};
 use super::records::{Grant, Id, Node};
 use super::rules::{Access, AccessLevel, Resource, Rule, level_for_name, level_for_prefix};
 
-/// The id of the token used for requests without one.
+/// The id of the token that applies to requests without a token.
 pub const ANONYMOUS: Id = reserved_id(2);
 
 /// The id of a built-in record. Clients cannot choose such ids.
@@ -52,7 +52,7 @@ pub struct Authorizer<'a> {
     caller: Option<Caller>,
     /// The encoded rules of the token, its roles and their policies.
     rules: Vec<&'a [u8]>,
-    /// Set once `can_read` has hidden a row.
+    /// Whether `can_read` has hidden a result from the caller.
     has_filtered: Cell<bool>,
 }
 
@@ -61,7 +61,7 @@ impl Authorizer<'_> {
         self.rules.iter().flat_map(|rules| Rule::decode_all(rules))
     }
 
-    /// Applies the matching rule, or else the default policy. Every permission check ends here.
+    /// Applies the matching rule, or the default policy if no rule matches. Every permission check calls this function.
     fn decide(&self, resource: Resource, access: Access, find_level: impl FnOnce() -> Option<AccessLevel>) -> bool {
         let Some(caller) = self.caller.filter(|_| resource != Resource::Public) else { return true };
         // Access to ACLs always needs an explicit rule.
@@ -155,7 +155,7 @@ impl State {
         errors
     }
 
-    /// Whether a `WRITE` has only operations that need no permission because they change nothing. It need not be logged.
+    /// Whether all operations of a `WRITE` change nothing and therefore need no permission. Such a command need not be logged.
     pub fn is_no_op(&self, payload: &[u8]) -> bool {
         let mut fields = FieldReader(payload);
         matches!(ops::take_header(&mut fields), Some((0, Some(_))))
@@ -215,14 +215,14 @@ impl State {
             Op::Key(Verb::DeleteTree, prefix, _) => authorizer.require_prefix_write(prefix),
             Op::Key(_, key, _) => authorizer.require(Resource::Key, Access::ToWrite, key),
             _ if op.is_read_only() => Ok(()),
-            // Registering a service repeats its node. An unchanged node needs no permission.
+            // A service's registration also contains its node. An unchanged node needs no permission.
             Op::Node(Verb::Set, node) if self.has_identical_node(&node) => Ok(()),
             Op::Node(_, node) => {
-                let existing = Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
-                require_write(Resource::Node, existing.map_or(node.name, |old| old.name))?;
+                let existing_node = Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
+                require_write(Resource::Node, existing_node.map_or(node.name, |old| old.name))?;
                 require_write(Resource::Node, node.name)
             }
-            // Servers submit these without a token, and so skip authorization. Any other caller needs `operator:write`.
+            // Servers submit these operations without a token, and so skip authorization. Any other caller needs `operator:write`.
             Op::ServerAlive(_) | Op::ProbeResult(..) => require_write(Resource::Operator, ""),
             Op::RegisterHost(..) => Ok(()),
             // Write permission on a node allows deleting its services and checks.
@@ -263,7 +263,7 @@ impl State {
                 let mut names = [old, query.name].into_iter().filter(|name| !name.is_empty());
                 names.try_for_each(|name| require_write(Resource::Query, name))
             }
-            // The door has already authorized the requests that produce these.
+            // The door has already authorized the requests that produce these operations.
             Op::FireEvent(_) | Op::Autopilot(..) | Op::SetIndexes(..) | Op::SetKeyTtl(..) => Ok(()),
         }
     }

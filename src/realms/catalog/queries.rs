@@ -1,7 +1,7 @@
 //! Prepared queries, indexed by id, by name and, for templates, by name prefix.
 
 use super::Catalog;
-use super::errors::format_uuid;
+use super::errors::{format_uuid, invalid_session};
 use super::execution::{OpError, OpOutcome};
 use super::ops::Verb;
 use super::records::{Id, Query};
@@ -31,12 +31,11 @@ impl Catalog {
         if is_new && verb != Verb::Set {
             return Err(format!("Cannot modify non-existent prepared query: '{}'", format_uuid(id)));
         }
-        match verb {
-            Verb::Delete => self.delete_query(id),
-            _ => {
-                self.put_query(id, requested)?;
-                self.execution.results.extend_from_slice(id);
-            }
+        if verb == Verb::Delete {
+            self.delete_query(id);
+        } else {
+            self.put_query(id, requested)?;
+            self.execution.results.extend_from_slice(id);
         }
         Ok(true)
     }
@@ -53,13 +52,10 @@ impl Catalog {
         if let Ok(session) = requested.session.try_into()
             && self.state.session(session).is_none()
         {
-            return Err(format!("invalid session \"{}\"", format_uuid(session)));
+            return Err(invalid_session(session));
         }
-        let (index, old) = (self.execution.index, self.state.query(id));
-        let query =
-            Query { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
-        let mut record = Vec::new();
-        query.write(&mut record);
+        let create = self.execution.create_index_for(self.state.query(id).map(|old| old.create));
+        let record = Query { create, modify: self.execution.index, ..requested }.encode();
         self.delete_query(id);
         self.state.put(TableId::Queries, id, &record);
         for key in &keys {
@@ -70,7 +66,7 @@ impl Catalog {
     }
 
     pub(super) fn delete_query(&mut self, id: &Id) {
-        let Some(record) = self.state.table(TableId::Queries).get(id).map(<[u8]>::to_vec) else { return };
+        let Some(record) = self.state.copy_record(TableId::Queries, id) else { return };
         let Some(query) = Query::open(&record) else { return };
         for key in index_keys(id, &query) {
             self.state.table_mut(TableId::QueryIndex).remove(&key);

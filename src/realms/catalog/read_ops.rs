@@ -1,4 +1,4 @@
-//! Read-only operations. They run in the realm for a writing transaction, and at an edge for a read-only one.
+//! Read-only operations. The realm runs them for a transaction that writes, and an edge runs them for a read-only transaction.
 
 use super::ops::{Op, OpResult, Verb};
 use super::permissions::Authorizer;
@@ -37,10 +37,11 @@ pub fn execute_read(
             let not_found = || format!("check {:?} on node {node:?} doesn't exist", requested.id);
             let check = state.check(node, requested.id).ok_or_else(not_found)?;
             let service = state.service(node, check.service);
-            if service.map_or_else(
-                || can_read(Resource::Node, node) && can_read(Resource::Node, state.stored_name(node)),
-                |service| can_read(Resource::Service, service.name),
-            ) {
+            let is_visible = match service {
+                Some(service) => can_read(Resource::Service, service.name),
+                None => can_read(Resource::Node, node) && can_read(Resource::Node, state.stored_name(node)),
+            };
+            if is_visible {
                 emit(OpResult::Check(node, check, service.unwrap_or_default()));
             }
         }
@@ -60,12 +61,12 @@ fn read_key(
     let entry = state.entry(key);
     let can_read = |key: &[u8]| authorizer.can_read(Resource::Key, key);
     match (verb, entry) {
-        (Verb::Get, None) => return Err(errors::key_not_found(key)),
+        (Verb::Get, None) => return Err(format!("key {} doesn't exist", errors::quoted(key))),
         (Verb::Get | Verb::GetOrEmpty, _) if !can_read(key) => {}
         (Verb::Get | Verb::GetOrEmpty, Some(entry)) => emit(OpResult::Key(key, entry)),
         (Verb::GetOrEmpty, None) => emit(OpResult::Key(key, Entry { value: &[], ..*requested })),
         (Verb::GetTree, _) | (Verb::CheckNotExists, None) => {}
-        (Verb::CheckNotExists, Some(_)) => return Err(errors::key_exists(key)),
+        (Verb::CheckNotExists, Some(_)) => return Err(format!("key {} exists", errors::quoted(key))),
         (Verb::CheckSession, entry) => errors::check_session(key, entry, requested.session)?,
         (Verb::CheckIndex, entry) => errors::check_index(key, entry, requested.modify)?,
         _ => return Err("unknown operation type".into()),

@@ -11,7 +11,7 @@ pub type Id = [u8; 16];
 pub struct Entry<'a> {
     pub create: u64,
     pub modify: u64,
-    /// How often the key has been locked. Together with the session it distinguishes successive holders.
+    /// The number of times that the key has been locked. The lock index and the session together identify a holder.
     pub lock_index: u64,
     pub flags: u64,
     /// The session that holds the lock.
@@ -74,18 +74,24 @@ macro_rules! record {
                 out.put_text(self.body);
             }
 
+            pub fn encode(&self) -> Vec<u8> {
+                let mut record = Vec::new();
+                self.write(&mut record);
+                record
+            }
+
             /// Compares all fields except the create and modify indexes.
             pub fn same_content(&self, other: &$Name<'_>) -> bool {
                 $(self.$field == other.$field &&)* self.body == other.body
             }
         }
     };
-    (type text $life:lifetime) => { &$life str };
-    (type bytes $life:lifetime) => { &$life [u8] };
-    (type number $life:lifetime) => { u64 };
-    (put text $it:expr, $out:ident) => { $out.put_text($it) };
-    (put bytes $it:expr, $out:ident) => { $out.put_bytes($it) };
-    (put number $it:expr, $out:ident) => { $out.put_number($it) };
+    (type text $lt:lifetime) => { &$lt str };
+    (type bytes $lt:lifetime) => { &$lt [u8] };
+    (type number $lt:lifetime) => { u64 };
+    (put text $value:expr, $out:ident) => { $out.put_text($value) };
+    (put bytes $value:expr, $out:ident) => { $out.put_bytes($value) };
+    (put number $value:expr, $out:ident) => { $out.put_number($value) };
 }
 
 record! {
@@ -114,9 +120,9 @@ record! {
         /// The service's id. Empty for a node check.
         service: text,
         output: text,
-        /// The check turns critical after this many nanoseconds without an update. 0 disables this.
+        /// The check turns critical after this many nanoseconds without an update. 0 means that the check has no TTL.
         ttl: number,
-        /// The service is deregistered after the check has been critical for this many nanoseconds. 0 disables this.
+        /// The service is deregistered after the check has been critical for this many nanoseconds. 0 means never.
         deregister_after: number,
         /// The probe's settings in the door's format. Empty if the check is not probed.
         probe: text,

@@ -53,14 +53,14 @@ impl Catalog {
     pub(super) fn stage_restore(&mut self, payload: &[u8], effects: &mut Effects) {
         let mut fields = FieldReader(payload);
         let (restore_id, slice_number) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
-        let staged = self.state.table_mut(TableId::RestoreStaging);
+        let staging_table = self.state.table_mut(TableId::RestoreStaging);
         if slice_number == 0 {
-            *staged = Table::new();
-            staged.put(RESTORE_ID_KEY, &restore_id.to_le_bytes());
+            *staging_table = Table::new();
+            staging_table.put(RESTORE_ID_KEY, &restore_id.to_le_bytes());
         }
-        let is_current = staged.get(RESTORE_ID_KEY) == Some(&restore_id.to_le_bytes()[..]);
+        let is_current = staging_table.get(RESTORE_ID_KEY) == Some(&restore_id.to_le_bytes()[..]);
         if is_current && slice_number == ABORT_RESTORE {
-            *staged = Table::new();
+            *staging_table = Table::new();
         } else if is_current {
             self.state.put(TableId::RestoreStaging, &[&b"o"[..], &slice_number.to_be_bytes()].concat(), fields.0);
         }
@@ -84,22 +84,24 @@ impl Catalog {
             self.execution.restored_index = self.execution.index.max(last_index.saturating_add(1));
             let servers = server_ops(&self.state);
             let builtins = builtin_acl_ops(&self.state, self.execution.restored_index);
-            let staged = std::mem::take(self.state.table_mut(TableId::RestoreStaging));
+            let staging_table = std::mem::take(self.state.table_mut(TableId::RestoreStaging));
             self.state = State { index: self.state.index, ..State::default() };
-            (self.timers, self.heartbeats) = (Timers::default(), Timers::default());
+            self.timers = Timers::default();
+            self.heartbeats = Timers::default();
             // Steps form a stack, so the servers are restored first and the built-in ACL records last.
             self.execution.push_step(Step::Replay { ops: builtins, offset: 0 });
-            self.execution.push_step(Step::ReplayStaged(staged.into()));
+            self.execution.push_step(Step::ReplayStaged(staging_table.into()));
             self.execution.push_step(Step::Replay { ops: servers, offset: 0 });
         }
-        let mut steps_left = super::execution::STEPS_PER_TURN;
-        if !self.run_steps(&mut steps_left) {
+        let mut remaining_steps = super::execution::STEPS_PER_TURN;
+        if !self.run_steps(&mut remaining_steps) {
             return Progress::Pending;
         }
         let index = self.execution.restored_index;
         self.execution.index = index;
         self.execution.has_changed = true;
-        (self.state.topic_indexes, self.state.reaped_index) = ([index; TOPIC_COUNT], index);
+        self.state.topic_indexes = [index; TOPIC_COUNT];
+        self.state.reaped_index = index;
         if !self.state.grants(AclKind::Token).any(|(id, _)| id != ANONYMOUS) {
             self.state.topic_indexes[Topic::Bootstrap as usize] = 0; // Without tokens, a new bootstrap must be possible.
         }
@@ -109,26 +111,26 @@ impl Catalog {
         Progress::Done
     }
 
-    /// Schedules the next staged slice. Returns false if none is left.
-    pub(super) fn schedule_staged_slice(&mut self, staged: &mut Table) -> bool {
-        let Some((key, ops)) = staged.first_from(b"o") else { return false };
+    /// Schedules the next staged slice. Returns `None` if no slice remains.
+    pub(super) fn schedule_staged_slice(&mut self, staging_table: &mut Table) -> Option<()> {
+        let (key, ops) = staging_table.first_from(b"o")?;
         let (key, ops) = (key.to_vec(), ops.to_vec());
-        staged.remove(&key);
+        staging_table.remove(&key);
         if key.starts_with(b"o") {
             self.execution.push_step(Step::Replay { ops, offset: 0 });
         }
-        true
+        Some(())
     }
 
-    /// Applies the operation at `offset` and advances past it. Returns false if none is left. Ignores failures, such as a lock
-    /// whose session no longer exists.
-    pub(super) fn replay(&mut self, ops: &[u8], offset: &mut usize) -> bool {
+    /// Applies the operation at `offset` and advances past it. Returns `None` if no operation remains. Ignores failures, such as
+    /// a lock whose session no longer exists.
+    pub(super) fn replay(&mut self, ops: &[u8], offset: &mut usize) -> Option<()> {
         let mut fields = FieldReader(&ops[*offset..]);
-        let Some(op) = Op::take(&mut fields) else { return false };
+        let op = Op::take(&mut fields)?;
         *offset = ops.len() - fields.0.len();
         let _ = self.apply_op(&op, false);
         self.execution.results.clear();
-        true
+        Some(())
     }
 }
 

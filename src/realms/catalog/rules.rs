@@ -1,4 +1,4 @@
-//! ACL rules. Each assigns an access level to one resource, or to all resources with a name prefix.
+//! ACL rules. Each rule assigns an access level to one resource, or to all resources with a name prefix.
 
 use super::fields::{FieldReader, FieldWriter};
 
@@ -83,7 +83,7 @@ impl AccessLevel {
 pub struct Rule<'a> {
     pub resource: Resource,
     pub name: &'a [u8],
-    /// The rule matches exactly this name, rather than a prefix.
+    /// Whether the rule matches exactly this name, rather than all names with this prefix.
     pub is_exact: bool,
     pub level: AccessLevel,
 }
@@ -121,11 +121,11 @@ pub fn level_for_name<'a>(
     resource: Resource,
     name: &[u8],
 ) -> Option<AccessLevel> {
-    let matching = rules.filter(|rule| rule.matches(resource, name));
-    matching.map(|rule| (rule.is_exact, rule.name.len(), rule.level)).max().map(|(_, _, level)| level)
+    let matching_rules = rules.filter(|rule| rule.matches(resource, name));
+    matching_rules.map(|rule| (rule.is_exact, rule.name.len(), rule.level)).max().map(|(_, _, level)| level)
 }
 
-/// The access level for writing a whole prefix. Any effective rule under the prefix that does not allow writing denies it.
+/// The access level for writing a whole prefix. It is `Deny` if any effective rule under the prefix does not allow writing.
 pub fn level_for_prefix<'a>(
     rules: impl Iterator<Item = Rule<'a>> + Clone,
     resource: Resource,
@@ -149,11 +149,11 @@ mod tests {
     use super::*;
 
     fn rules<'a>(specs: &[(&'a str, bool, AccessLevel)]) -> Vec<Rule<'a>> {
-        let rule = |(name, is_exact, level): &(&'a str, bool, AccessLevel)| Rule {
+        let rule = |&(name, is_exact, level): &(&'a str, bool, AccessLevel)| Rule {
             resource: Resource::Key,
             name: name.as_bytes(),
-            is_exact: *is_exact,
-            level: *level,
+            is_exact,
+            level,
         };
         specs.iter().map(rule).collect()
     }

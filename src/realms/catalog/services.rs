@@ -16,16 +16,10 @@ impl Catalog {
         match verb {
             Verb::Set => self.put_service(node, requested)?,
             Verb::Cas if modify_index.unwrap_or(0) == requested.modify => self.put_service(node, requested)?,
-            Verb::Delete => {
+            Verb::DeleteCas if modify_index != Some(requested.modify) => return Ok(false),
+            Verb::Delete | Verb::DeleteCas => {
                 self.delete_service(node, requested.id);
                 return Ok(true);
-            }
-            Verb::DeleteCas => {
-                let is_match = modify_index == Some(requested.modify);
-                if is_match {
-                    self.delete_service(node, requested.id);
-                }
-                return Ok(is_match);
             }
             _ => return Ok(false),
         }
@@ -43,17 +37,14 @@ impl Catalog {
             return Err("Missing node registration".into());
         }
         let table_key = key(&[node, requested.id]);
-        let old = self.state.table(TableId::Services).get(&table_key).map(<[u8]>::to_vec);
+        let old = self.state.copy_record(TableId::Services, &table_key);
         let old = old.as_deref().and_then(Service::open);
         if old.is_some_and(|old| old.same_content(&requested)) {
             return Ok(());
         }
-        let index = self.execution.index;
-        let service =
-            Service { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
-        let mut record = Vec::new();
-        service.write(&mut record);
-        self.state.put(TableId::Services, &table_key, &record);
+        let create = self.execution.create_index_for(old.map(|old| old.create));
+        let service = Service { create, modify: self.execution.index, ..requested };
+        self.state.put(TableId::Services, &table_key, &service.encode());
         if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(service.name)) {
             self.unindex_instance(node, &old);
         }
@@ -63,7 +54,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Records that a service on `node` has changed. This wakes queries on nodes as well as queries on services.
+    /// Records that a service on `node` has changed, and wakes the queries on nodes as well as those on services.
     fn mark_services_changed(&mut self, node: &str) {
         self.mark_changed(Topic::Services);
         self.mark_changed(Topic::Nodes);
@@ -85,7 +76,7 @@ impl Catalog {
     /// Deletes a service. Later steps delete its checks.
     pub(super) fn delete_service(&mut self, node: &str, id: &str) {
         let table_key = key(&[node, id]);
-        let record = self.state.table(TableId::Services).get(&table_key).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Services, &table_key);
         let Some(service) = record.as_deref().and_then(Service::open) else { return };
         self.state.table_mut(TableId::Services).remove(&table_key);
         self.unindex_instance(node, &service);
@@ -105,16 +96,10 @@ impl Catalog {
         match verb {
             Verb::Set => self.set_check(node, requested)?,
             Verb::Cas if modify_index.unwrap_or(0) == requested.modify => self.set_check(node, requested)?,
-            Verb::Delete => {
+            Verb::DeleteCas if modify_index != Some(requested.modify) => return Ok(false),
+            Verb::Delete | Verb::DeleteCas => {
                 self.delete_check(node, requested.id);
                 return Ok(true);
-            }
-            Verb::DeleteCas => {
-                let is_match = modify_index == Some(requested.modify);
-                if is_match {
-                    self.delete_check(node, requested.id);
-                }
-                return Ok(is_match);
             }
             _ => return Ok(false),
         }
@@ -127,7 +112,7 @@ impl Catalog {
 
     /// Updates a check's status and output. Returns false if the check does not exist.
     pub(super) fn set_status(&mut self, node: &str, requested: Check<'_>) -> OpOutcome {
-        let record = self.state.table(TableId::Checks).get(&key(&[node, requested.id])).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Checks, &key(&[node, requested.id]));
         let Some(old) = record.as_deref().and_then(Check::open) else { return Ok(false) };
         self.set_check(node, Check { status: requested.status, output: requested.output, ..old })?;
         Ok(true)
@@ -136,10 +121,10 @@ impl Catalog {
     /// Writes a check for a client and restarts its TTL.
     fn set_check(&mut self, node: &str, requested: Check<'_>) -> Result<(), OpError> {
         let status_differs = |old: Check<'_>| old.status != requested.status;
-        let status_changed =
+        let has_status_changed =
             !requested.probe.is_empty() && self.state.check(node, requested.id).is_some_and(status_differs);
         self.put_check(node, requested)?;
-        if status_changed {
+        if has_status_changed {
             self.mark_changed(Topic::Probes); // The probing server writes only changes, so it must learn of this one.
         }
         self.restart_check_ttl(node, &requested);
@@ -162,17 +147,14 @@ impl Catalog {
             self.execution.push_step(Step::InvalidateSessions(key(&[node, requested.id, ""])));
         }
         let table_key = key(&[node, requested.id]);
-        let old = self.state.table(TableId::Checks).get(&table_key).map(<[u8]>::to_vec);
+        let old = self.state.copy_record(TableId::Checks, &table_key);
         let old = old.as_deref().and_then(Check::open);
         if old.is_some_and(|old| old.same_content(&requested)) {
             return Ok(());
         }
-        let index = self.execution.index;
-        let check =
-            Check { create: self.execution.create_index_for(old.map(|old| old.create)), modify: index, ..requested };
-        let mut record = Vec::new();
-        check.write(&mut record);
-        self.state.put(TableId::Checks, &table_key, &record);
+        let create = self.execution.create_index_for(old.map(|old| old.create));
+        let check = Check { create, modify: self.execution.index, ..requested };
+        self.state.put(TableId::Checks, &table_key, &check.encode());
         if let Some(old) = old {
             self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, old.service, old.id]));
         }
@@ -186,12 +168,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// Wakes queries on the services that a check affects: its own, or all on the node.
+    /// Wakes the queries on a check's service or, for a node check, on all services of the node.
     fn mark_check_changed(&mut self, node: &str, service: &str) {
         if service.is_empty() {
             return self.execution.notify_services(node);
         }
-        // The service no longer exists if the check is being deleted with it.
+        // If the check is being deleted together with its service, the service no longer exists.
         let name = self.state.service(node, service).map(|service| service.name.to_string());
         if let Some(name) = name {
             self.mark_named_changed(b's', &name);
@@ -200,7 +182,7 @@ impl Catalog {
 
     pub(super) fn delete_check(&mut self, node: &str, id: &str) {
         let table_key = key(&[node, id]);
-        let record = self.state.table(TableId::Checks).get(&table_key).map(<[u8]>::to_vec);
+        let record = self.state.copy_record(TableId::Checks, &table_key);
         let Some(check) = record.as_deref().and_then(Check::open) else { return };
         self.state.table_mut(TableId::Checks).remove(&table_key);
         self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, check.service, id]));

@@ -39,13 +39,9 @@ impl Catalog {
                 return Err(format!("Check '{check}' is in critical state"));
             }
         }
-        let session = Session {
-            create: self.execution.create_index_for(None),
-            modify: self.execution.index,
-            renewed_at: self.execution.now.0,
-            ..requested
-        };
-        self.put_session(&id, &session);
+        let (create, modify) = (self.execution.create_index_for(None), self.execution.index);
+        let session = Session { create, modify, renewed_at: self.execution.now.0, ..requested };
+        self.state.put(TableId::Sessions, &id, &session.encode());
         for check in std::iter::once("").chain(requested.check_ids()) {
             self.state.put(TableId::SessionBindings, &binding_key(requested.node, check, &id), &[]);
         }
@@ -57,20 +53,13 @@ impl Catalog {
         Ok(true)
     }
 
-    fn put_session(&mut self, id: &Id, session: &Session<'_>) {
-        let mut record = Vec::new();
-        session.write(&mut record);
-        self.state.put(TableId::Sessions, id, &record);
-    }
-
     /// Deletes a session. Later steps release its locks and delete its queries.
     pub(super) fn destroy_session(&mut self, id: &Id) {
-        let Some(record) = self.state.table(TableId::Sessions).get(id).map(<[u8]>::to_vec) else { return };
+        let Some(record) = self.state.copy_record(TableId::Sessions, id) else { return };
         let Some(session) = Session::open(&record) else { return };
-        let state = &mut self.state;
-        state.table_mut(TableId::Sessions).remove(id);
+        self.state.table_mut(TableId::Sessions).remove(id);
         for check in std::iter::once("").chain(session.check_ids()) {
-            state.table_mut(TableId::SessionBindings).remove(&binding_key(session.node, check, id));
+            self.state.table_mut(TableId::SessionBindings).remove(&binding_key(session.node, check, id));
         }
         self.execution.timers.push((*id, Nanos(0)));
         if self.first_session_query(id).is_some() {
@@ -89,7 +78,7 @@ impl Catalog {
         let start = reply::begin(&mut effects.reply);
         let mut fields = FieldReader(payload);
         while let Some((caller, id)) = Caller::take(&mut fields).zip(fields.array()) {
-            let record = self.state.table(TableId::Sessions).get(&id).map(<[u8]>::to_vec);
+            let record = self.state.copy_record(TableId::Sessions, &id);
             let Some(session) = record.as_deref().and_then(Session::open) else {
                 effects.reply.push(0);
                 continue;
@@ -104,7 +93,7 @@ impl Catalog {
                 continue;
             }
             let session = Session { renewed_at: now.0, ..session };
-            self.put_session(&id, &session);
+            self.state.put(TableId::Sessions, &id, &session.encode());
             self.restart_session_timer(&id, &session);
             effects.reply.push(1);
             session.write(&mut effects.reply);
@@ -124,7 +113,7 @@ impl Catalog {
     pub(super) fn expire(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
         let mut fields = FieldReader(payload);
         if let (Some(id), Some(last_renewal)) = (fields.array(), fields.number()) {
-            let record = self.state.table(TableId::Sessions).get(&id).map(<[u8]>::to_vec);
+            let record = self.state.copy_record(TableId::Sessions, &id);
             if let Some(session) = record.as_deref().and_then(Session::open) {
                 if session.renewed_at != last_renewal {
                     self.restart_session_timer(&id, &session);

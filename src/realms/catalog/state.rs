@@ -5,7 +5,7 @@ use std::ops::Bound;
 use quorate_state::{KeyTooLong, Table, TableKey};
 
 use super::dual_index;
-use super::fields::{FieldReader, FieldWriter};
+use super::fields::FieldReader;
 use super::keys::tombstone_key;
 use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session};
 use super::tables::{TABLE_COUNT, TableId, key};
@@ -18,9 +18,9 @@ pub struct State {
     pub(super) index: u64,
     /// The index of the last change to each `Topic`.
     pub(super) topic_indexes: [u64; TOPIC_COUNT],
-    /// Tombstones up to this index have been discarded, so no key listing reports a lower index.
+    /// The index up to which tombstones have been discarded. No key listing reports a lower index.
     pub(super) reaped_index: u64,
-    /// Set if the running operation could not write a record. The operation then fails, and its command rolls back.
+    /// The error of a record that the running operation could not write. The operation then fails, and its command rolls back.
     pub(super) write_error: Option<KeyTooLong>,
 }
 
@@ -40,7 +40,9 @@ impl State {
     pub(super) fn roll_back(&mut self, view: &State) {
         let State { tables, index, topic_indexes, reaped_index, write_error: _ } = view;
         self.tables.iter_mut().zip(tables).for_each(|(table, view)| table.roll_back(view));
-        (self.index, self.topic_indexes, self.reaped_index) = (*index, *topic_indexes, *reaped_index);
+        self.index = *index;
+        self.topic_indexes = *topic_indexes;
+        self.reaped_index = *reaped_index;
     }
 
     pub fn table(&self, table_id: TableId) -> &Table {
@@ -49,6 +51,11 @@ impl State {
 
     pub(super) fn table_mut(&mut self, table_id: TableId) -> &mut Table {
         &mut self.tables[table_id as usize]
+    }
+
+    /// Copies a record, so that the caller can read it while changing the state.
+    pub(super) fn copy_record(&self, table_id: TableId, key: &[u8]) -> Option<Vec<u8>> {
+        self.table(table_id).get(key).map(<[u8]>::to_vec)
     }
 
     /// Writes a record. If the key is too long, sets `write_error` instead.
@@ -84,7 +91,7 @@ impl State {
         self.named_topic_index(b's', name).unwrap_or_else(|| self.missing_service_index(&topics))
     }
 
-    /// The index for a service without instances. It is the last removal of any service, or else the last change to `topics`.
+    /// The index for a service without instances: the last removal of any service, or the last change to `topics` before any removal.
     fn missing_service_index(&self, topics: &[Topic]) -> u64 {
         let max_index = || topics.iter().map(|&topic| self.topic_index(topic)).max().unwrap_or(0);
         Some(self.topic_index(Topic::ServiceDeleted)).filter(|&index| index > 0).unwrap_or_else(max_index)
@@ -106,7 +113,7 @@ impl State {
         indexes[0].max(indexes[1]).max(self.reaped_index)
     }
 
-    /// Tombstones up to this index may have been discarded.
+    /// The index up to which tombstones may have been discarded.
     pub fn reaped_index(&self) -> u64 {
         self.reaped_index
     }
@@ -145,7 +152,7 @@ impl State {
             .filter_map(|(key, record)| Some((key.to_vec(), Entry::open(record)?)))
     }
 
-    /// Records whose keys begin with these names.
+    /// Returns the records whose keys begin with these names.
     fn scan_prefix<'a>(
         &'a self,
         table_id: TableId,
@@ -208,10 +215,6 @@ impl State {
         self.table(TableId::Checks).get(&key(&[node, id])).and_then(Check::open)
     }
 
-    pub fn node_checks<'a>(&'a self, node: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
-        self.scan_prefix(TableId::Checks, &[node]).filter_map(|(_, record)| Check::open(record))
-    }
-
     /// The checks of all nodes with their keys, starting after `after_key`.
     pub fn checks_after(&self, after_key: &[u8]) -> impl Iterator<Item = (Vec<u8>, Check<'_>)> {
         let records = self.table(TableId::Checks).ascend(Bound::Excluded(after_key));
@@ -236,13 +239,6 @@ impl State {
         records.filter_map(|(id, record)| Some((id.to_vec().try_into().ok()?, Session::open(record)?)))
     }
 
-    pub fn node_sessions<'a>(&'a self, node: &str) -> impl Iterator<Item = (Id, Session<'a>)> + use<'a> {
-        self.scan_prefix(TableId::SessionBindings, &[node, ""]).filter_map(|(found_key, _)| {
-            let id = *found_key.last_chunk()?;
-            Some((id, self.session(&id)?))
-        })
-    }
-
     pub fn coordinate(&self, node: &str) -> Option<Coordinate<'_>> {
         self.table(TableId::Coordinates).get(&key(&[node])).and_then(Coordinate::open)
     }
@@ -251,7 +247,7 @@ impl State {
         self.table(TableId::Queries).get(id).and_then(Query::open)
     }
 
-    /// Finds the query with this name, or else the template with the longest matching prefix.
+    /// Finds the query with this name. If there is none, finds the template with the longest matching prefix.
     pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
         let (table, template) = (self.table(TableId::QueryIndex), topic_key(b't', name));
         let mut prefixes = (1..=template.len()).rev().map(|end| &template[..end]);
@@ -272,10 +268,8 @@ impl State {
 
     /// Copies `index`, `reaped_index` and `topic_indexes` into the `Meta` table, under the key `m`.
     pub(super) fn write_counters(&mut self) {
-        let mut record = Vec::new();
-        record.put_number(self.index);
-        record.put_number(self.reaped_index);
-        self.topic_indexes.iter().for_each(|index| record.put_number(*index));
+        let counters = [self.index, self.reaped_index].into_iter().chain(self.topic_indexes);
+        let record: Vec<u8> = counters.flat_map(u64::to_le_bytes).collect();
         self.table_mut(TableId::Meta).put(b"m", &record);
     }
 
@@ -288,13 +282,15 @@ impl State {
         let mut fields = FieldReader(record);
         let (index, reaped_index) = (fields.number()?, fields.number()?);
         let topic_indexes = std::array::from_fn(|_| fields.number().unwrap_or(0));
-        (self.index, self.reaped_index, self.topic_indexes) = (index, reaped_index, topic_indexes);
+        self.index = index;
+        self.reaped_index = reaped_index;
+        self.topic_indexes = topic_indexes;
         Some(())
     }
 }
 
-/// A name's key with a tag in front. Topics use `n` for a node and `s` for a service. The query index uses `n` for a name and `t`
-/// for a template.
+/// Returns the key for a name, prefixed with a tag. Topics use `n` for a node and `s` for a service. The query index uses `n` for
+/// a name and `t` for a template.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     let mut topic = key(&[name]);
     topic.insert(0, tag);
@@ -305,7 +301,7 @@ pub(super) fn node_id_key(id: &str) -> Vec<u8> {
     key(&["i", id])
 }
 
-/// A key in `NodeIndex`. Without `create`, the prefix of all keys for this address.
+/// Returns a key in `NodeIndex`. Without `create`, returns the prefix of all keys for this address.
 pub(super) fn node_address_key(address: &str, create: Option<u64>) -> Vec<u8> {
     let mut key = key(&["a", address, ""]);
     key.extend(create.into_iter().flat_map(u64::to_be_bytes));

@@ -12,7 +12,7 @@ use super::topics::{Notification, Topic};
 use super::*;
 use crate::core;
 use crate::machine::{ApplyResult, Machine};
-use crate::reply::Reply;
+use crate::tests::decode_reply;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -43,24 +43,22 @@ impl Harness {
     fn raise_level(&mut self, level: u16) {
         let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
         let command = Command { envelope, payload: &level.to_le_bytes() };
-        assert_eq!(
-            self.machine.apply(&ApplyContext::default(), &command, false, &mut Effects::default()),
-            Ok(ApplyResult::Done)
-        );
+        assert_eq!(self.apply_turn(&command, &mut Effects::default()), ApplyResult::Done);
+    }
+
+    fn apply_turn(&mut self, command: &Command<'_>, effects: &mut Effects) -> ApplyResult {
+        let ctx = ApplyContext { ticks: Nanos(self.now), ..ApplyContext::default() };
+        self.machine.apply(&ctx, command, true, effects).unwrap()
     }
 
     fn command(&mut self, kind: u8, payload: &[u8]) -> (u16, Vec<u8>) {
         let mut effects = Effects::new(true);
-        let envelope = Envelope { realm: RealmId::Catalog as u8, kind, ..Envelope::default() };
-        let ctx = ApplyContext { ticks: Nanos(self.now), ..ApplyContext::default() };
         self.turns = 1;
-        while self.machine.apply(&ctx, &Command { envelope, payload }, true, &mut effects).unwrap()
-            == ApplyResult::Pending
-        {
+        while self.apply_turn(&catalog_command(kind, payload), &mut effects) == ApplyResult::Pending {
             self.turns += 1;
         }
         self.changes = effects.changes;
-        let reply = Reply::decode(&mut &effects.reply[..]).unwrap();
+        let reply = decode_reply(&effects.reply);
         assert_eq!(reply.status, Status::Ok);
         (reply.flags, reply.body.to_vec())
     }
@@ -93,6 +91,17 @@ impl Harness {
         self.machine.poll_due_commands(Nanos(self.now), 100, &mut out);
         Command::decode_all(&out).map(|command| command.payload.to_vec()).collect()
     }
+
+    /// Advances the time, and applies the first heartbeat timer that has expired by then.
+    fn miss_heartbeat_after(&mut self, seconds: u64) {
+        self.now += seconds * SECOND;
+        let expiries = self.due_commands();
+        self.command(ops::HEARTBEAT_MISSED, &expiries[0]);
+    }
+}
+
+fn catalog_command(kind: u8, payload: &[u8]) -> Command<'_> {
+    Command { envelope: Envelope { realm: RealmId::Catalog as u8, kind, ..Envelope::default() }, payload }
 }
 
 fn key_op<'a>(verb: Verb, key: &'a str, value: &'a str) -> Op<'a> {
@@ -103,11 +112,9 @@ fn lock_op<'a>(verb: Verb, key: &'a str, session: u8) -> Op<'a> {
     Op::Key(verb, key.as_bytes(), Entry { session: Some([session; 16]), ..Entry::default() })
 }
 
-fn session_op(id: u8, delete_keys: u64, delay: u64) -> Op<'static> {
-    Op::CreateSession(
-        [id; 16],
-        Session { node: "n1", ttl: 20 * SECOND, lock_delay: delay, delete_keys, ..Session::default() },
-    )
+fn session_op(id: u8, delete_keys: u64, lock_delay: u64) -> Op<'static> {
+    let session = Session { node: "n1", ttl: 20 * SECOND, lock_delay, delete_keys, ..Session::default() };
+    Op::CreateSession([id; 16], session)
 }
 
 #[test]
@@ -122,11 +129,8 @@ fn the_index_advances_only_on_real_changes() {
     harness.write(&[key_op(Verb::Set, "b", "1"), key_op(Verb::Set, "c", "1")]);
     let state = harness.state();
     assert_eq!([b"b", b"c"].map(|key| state.entry(key).unwrap().modify), [start + 2; 2]);
-    let notifications: Vec<_> = Notification::decode_all(&harness.changes).collect();
-    assert_eq!(
-        notifications,
-        [Notification::Topic(Topic::Keys as u8), Notification::Key(b"b"), Notification::Key(b"c")]
-    );
+    let expected = [Notification::Topic(Topic::Keys as u8), Notification::Key(b"b"), Notification::Key(b"c")];
+    assert_eq!(Notification::decode_all(&harness.changes).collect::<Vec<_>>(), expected);
 }
 
 #[test]
@@ -138,12 +142,10 @@ fn a_failed_condition_changes_nothing() {
     let (flags, error) =
         harness.write_with_flags(FLAG_TXN, &[key_op(Verb::Set, "b", ""), cas(index + 1), key_op(Verb::Get, "c", "")]);
     assert_eq!(flags, REJECTED);
-    assert!(
-        error.contains("failed to set key \"a\", index is stale") && error.contains("key \"c\" doesn't exist"),
-        "{error}"
-    );
+    assert!(error.contains("failed to set key \"a\", index is stale"), "{error}");
+    assert!(error.contains("key \"c\" doesn't exist"), "{error}");
     assert!(harness.state().entry(b"b").is_none(), "earlier operations are rolled back");
-    assert_eq!(harness.state().index(), index, "and leaves no trace");
+    assert_eq!(harness.state().index(), index, "a rollback does not advance the index");
 }
 
 #[test]
@@ -212,12 +214,8 @@ fn a_check_that_is_registered_under_other_tags_has_changed() {
 #[test]
 fn dependent_records_are_removed_in_cascade() {
     let mut harness = Harness::new();
-    harness.write(&[
-        service_op("w1"),
-        service_op("w2"),
-        check_op("c", "w1", "passing"),
-        check_op("host", "", "passing"),
-    ]);
+    harness.write(&[service_op("w1"), service_op("w2")]);
+    harness.write(&[check_op("c", "w1", "passing"), check_op("host", "", "passing")]);
     assert_eq!(harness.state().instances("web").count(), 2);
     let mut checks = Vec::new();
     fields::FieldWriter::put_text(&mut checks, "c");
@@ -240,14 +238,8 @@ fn dependent_records_are_removed_in_cascade() {
     let remaining = (state.nodes().count(), state.instances("web").count(), state.sessions().count());
     assert_eq!(remaining, (0, 0, 0));
     assert_eq!(state.service_index("web"), state.index(), "its readers are notified of the deletion");
-    for table_id in [
-        TableId::Instances,
-        TableId::Checks,
-        TableId::ChecksByService,
-        TableId::SessionBindings,
-        TableId::NodeIndex,
-        TableId::Topics,
-    ] {
+    use TableId::*;
+    for table_id in [Instances, Checks, ChecksByService, SessionBindings, NodeIndex, Topics] {
         assert!(state.table(table_id).is_empty(), "{table_id:?}");
     }
 }
@@ -261,12 +253,10 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     }
     let mut payload = vec![0, 0];
     key_op(Verb::DeleteTree, "a/", "").write(&mut payload);
-    let envelope = Envelope { realm: RealmId::Catalog as u8, kind: WRITE, ..Envelope::default() };
-    let (ctx, command) = (ApplyContext::default(), Command { envelope, payload: &payload });
-    let mut effects = Effects::new(true);
-    assert_eq!(harness.machine.apply(&ctx, &command, true, &mut effects), Ok(ApplyResult::Pending));
+    let (command, mut effects) = (catalog_command(WRITE, &payload), Effects::new(true));
+    assert_eq!(harness.apply_turn(&command, &mut effects), ApplyResult::Pending);
     assert_eq!(harness.machine.catalog_view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(), 1_000);
-    while harness.machine.apply(&ctx, &command, true, &mut effects) == Ok(ApplyResult::Pending) {}
+    while harness.apply_turn(&command, &mut effects) == ApplyResult::Pending {}
     assert!(Notification::decode_all(&effects.changes).any(|notification| notification == Notification::All));
 }
 
@@ -280,11 +270,8 @@ fn a_long_command_takes_many_turns_but_appears_atomic() {
     }
     let mut payload = vec![0, 0];
     key_op(Verb::DeleteTree, "t/", "").write(&mut payload);
-    let envelope = Envelope { realm: RealmId::Catalog as u8, kind: WRITE, ..Envelope::default() };
-    let (command, mut effects) = (Command { envelope, payload: &payload }, Effects::new(true));
-    let ctx = ApplyContext::default();
-    let mut turns = 0;
-    while harness.machine.apply(&ctx, &command, true, &mut effects).unwrap() == ApplyResult::Pending {
+    let (mut effects, mut turns) = (Effects::new(true), 0);
+    while harness.apply_turn(&catalog_command(WRITE, &payload), &mut effects) == ApplyResult::Pending {
         turns += 1;
         assert_eq!(harness.state().entries(b"t/", b"").count(), 2000);
     }
@@ -306,45 +293,35 @@ fn prefix_index_never_decreases() {
         harness.write(&[key_op(Verb::Set, &name, "1")]);
         harness.write(&[key_op(Verb::Delete, &name, "")]);
     }
-    assert!(harness.state().tombstone_index(b"p/") >= deletion_index, "it is forgotten, but not what it has done");
+    assert!(harness.state().tombstone_index(b"p/") >= deletion_index, "the index outlives the tombstone");
     assert!(harness.state().table(TableId::Tombstones).len() <= 8193);
 }
 
 #[test]
 fn a_snapshot_restores_the_whole_state() {
     let mut harness = Harness::new();
-    harness.write(&[
-        service_op("w1"),
-        check_op("c", "w1", "passing"),
-        session_op(1, 0, 0),
-        lock_op(Verb::Lock, "a", 1),
-    ]);
+    harness.write(&[service_op("w1"), check_op("c", "w1", "passing")]);
+    harness.write(&[session_op(1, 0, 0), lock_op(Verb::Lock, "a", 1)]);
     let (digest, index) = (harness.machine.digest(), harness.state().index());
-    let mut restored = Catalog::default();
-    for (to, from) in restored.tables_mut().iter_mut().zip(&harness.state().tables) {
+    let mut restored_catalog = Catalog::default();
+    for (to, from) in restored_catalog.tables_mut().iter_mut().zip(&harness.state().tables) {
         *to = from.view();
     }
-    restored.rebuild().unwrap();
-    assert_eq!((restored.state.index(), restored.timers.len()), (index, 1));
-    restored.flush();
+    restored_catalog.rebuild().unwrap();
+    assert_eq!((restored_catalog.state.index(), restored_catalog.timers.len()), (index, 1));
+    restored_catalog.flush();
     let digests = |tables: &[Table]| tables.iter().map(Table::digest).collect::<Vec<_>>();
-    assert_eq!(digests(restored.tables()), digests(&harness.state().tables));
+    assert_eq!(digests(restored_catalog.tables()), digests(&harness.state().tables));
     assert_eq!(harness.machine.digest(), digest);
 }
 
 #[test]
 fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     let mut harness = Harness::new();
-    let check = |status, output| Check {
-        id: "c",
-        service: "w1",
-        status,
-        output,
-        ttl: 10 * SECOND,
-        deregister_after: 60 * SECOND,
-        ..Check::default()
-    };
-    harness.write(&[service_op("w1"), Op::Check(Verb::Set, "n1", check("passing", "fine"))]);
+    let (ttl, deregister_after) = (10 * SECOND, 60 * SECOND);
+    let check =
+        Check { id: "c", service: "w1", status: "passing", output: "fine", ttl, deregister_after, ..Check::default() };
+    harness.write(&[service_op("w1"), Op::Check(Verb::Set, "n1", check)]);
     harness.machine.on_become_leader(Nanos(harness.now));
     let timer = harness.state().check_ttl_timer("n1", "C").unwrap();
     harness.now += 9 * SECOND;
@@ -354,20 +331,16 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     harness.now += SECOND;
     let stale_expiries = harness.due_commands();
     assert!(!harness.machine.keep_alive(RealmId::Catalog as u8, timer, Nanos(harness.now)), "too late");
-    harness.write(&[Op::CheckStatus("n1", check("passing", "fine"))]);
+    harness.write(&[Op::CheckStatus("n1", check)]);
     harness.command(ops::HEARTBEAT_MISSED, &stale_expiries[0]);
     assert_eq!(harness.state().check("n1", "c").unwrap().status, "passing", "a refresh came first");
-    harness.now += 10 * SECOND;
-    let expiries = harness.due_commands();
-    harness.command(ops::HEARTBEAT_MISSED, &expiries[0]);
+    harness.miss_heartbeat_after(10);
     let output = "TTL expired (last output before timeout follows): fine";
-    let stored_check = harness.state();
-    let stored_check = stored_check.check("n1", "c").unwrap();
+    let state = harness.state();
+    let stored_check = state.check("n1", "c").unwrap();
     assert_eq!((stored_check.status, stored_check.output), ("critical", output));
     assert!(harness.state().check_ttl_timer("n1", "c").is_none(), "the refresh timer is removed");
-    harness.now += 60 * SECOND;
-    let expiries = harness.due_commands();
-    harness.command(ops::HEARTBEAT_MISSED, &expiries[0]);
+    harness.miss_heartbeat_after(60);
     assert!(harness.state().service("n1", "w1").is_none() && harness.state().check("n1", "c").is_none());
     assert!(harness.state().table(TableId::Heartbeats).is_empty());
 }
@@ -385,7 +358,7 @@ fn a_silent_server_is_no_longer_treated_as_alive() {
     harness.command(ops::HEARTBEAT_MISSED, &expiries[0]);
     let state = harness.state();
     assert!(state.service("n1", SERVER_SERVICE).is_none() && state.server_timer("n1").is_none());
-    assert!(state.node("n1").is_some(), "its host may well be there");
+    assert!(state.node("n1").is_some(), "the host may still be reachable");
 }
 
 #[test]
@@ -398,15 +371,12 @@ fn only_results_from_the_owner_of_a_check_count() {
         harness.write(&[Op::Node(Verb::Set, node), Op::Service(Verb::Set, name, server), Op::ServerAlive(name)]);
     }
     let probed_check = |id| Check { id, status: "passing", probe: "x", ..Check::default() };
-    harness.write(&[
-        Op::Check(Verb::Set, "n1", probed_check("c")),
-        Op::Check(Verb::Set, "n1", probed_check(SERF_CHECK_ID)),
-    ]);
+    harness.write(&["c", SERF_CHECK_ID].map(|id| Op::Check(Verb::Set, "n1", probed_check(id))));
     harness.write(&[Op::Check(Verb::Set, "s2", probed_check("c"))]);
     let owners = |harness: &Harness, node: &str, check: &str| -> Vec<String> {
         owners::owners(&harness.state().servers(), node, check).into_iter().flatten().map(str::to_owned).collect()
     };
-    assert_eq!(owners(&harness, "s2", "c"), ["s2"], "its own server sees more");
+    assert_eq!(owners(&harness, "s2", "c"), ["s2"], "a server on the check's node owns the check");
     let owner = owners(&harness, "n1", "c").pop().unwrap();
     let report = |harness: &mut Harness, caller: &str, id: &str, status: &str| {
         harness.write(&[Op::ProbeResult(caller, "n1", Check { id, status, ..Check::default() })]);
@@ -420,11 +390,8 @@ fn only_results_from_the_owner_of_a_check_count() {
     assert_eq!(host_owners.len(), 2);
     assert_eq!(report(&mut harness, &host_owners[0], SERF_CHECK_ID, "critical"), "passing");
     assert_eq!(report(&mut harness, &host_owners[1], SERF_CHECK_ID, "passing"), "passing");
-    assert_eq!(
-        report(&mut harness, &host_owners[1], SERF_CHECK_ID, "critical"),
-        "passing",
-        "the other server knows that the host has responded"
-    );
+    let status = report(&mut harness, &host_owners[1], SERF_CHECK_ID, "critical");
+    assert_eq!(status, "passing", "the other server knows that the host has responded");
     assert_eq!(report(&mut harness, &host_owners[0], SERF_CHECK_ID, "critical"), "critical");
     // A dead server owns no checks, so its late results are ignored.
     harness.write(&[Op::Service(Verb::Delete, &owner, server)]);

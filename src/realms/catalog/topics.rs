@@ -1,4 +1,5 @@
-//! The topics that blocking queries wait on. Each has the index of its last change. The table shows which changes wake a topic.
+//! The topics that blocking queries wait on. Each topic has the index of its last change. The table shows which changes wake a
+//! topic.
 //!
 //! | topic | key | session | node | service | check |
 //! |---|---|---|---|---|---|

@@ -11,7 +11,7 @@ pub struct Activity {
     /// The total size of the keys and values of all puts.
     pub put_bytes: u64,
     pub deletions: u64,
-    /// Versions that compactions have freed.
+    /// The number of versions that compactions have freed.
     pub freed_versions: u64,
     pub leases_renewed: u64,
     /// The number of leases that have ended, including expired ones.

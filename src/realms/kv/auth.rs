@@ -27,73 +27,47 @@ use crate::reply::{self, Status};
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum AuthOp {
     /// Enables authentication. `secret` becomes the key that signs tokens.
-    Enable {
-        secret: [u8; 32],
-    },
+    Enable { secret: [u8; 32] },
+    /// Disables authentication.
     Disable,
+    /// Reply body: `is_enabled u8 | revision u64`.
     Status,
-    UserAdd {
-        name: Vec<u8>,
-        hash: Vec<u8>,
-    },
-    UserDelete {
-        name: Vec<u8>,
-    },
-    UserChangePassword {
-        name: Vec<u8>,
-        hash: Vec<u8>,
-    },
-    UserGrant {
-        name: Vec<u8>,
-        role: Vec<u8>,
-    },
-    UserRevoke {
-        name: Vec<u8>,
-        role: Vec<u8>,
-    },
-    UserGet {
-        name: Vec<u8>,
-    },
+    /// Adds a user without roles. `hash` is the password hash, or empty for a user without a password.
+    UserAdd { name: Vec<u8>, hash: Vec<u8> },
+    /// Deletes a user. The user `root` cannot be deleted while authentication is enabled.
+    UserDelete { name: Vec<u8> },
+    /// Replaces a user's password hash, which invalidates the user's tokens.
+    UserChangePassword { name: Vec<u8>, hash: Vec<u8> },
+    /// Grants a role to a user. The role must exist, unless it is `root`.
+    UserGrant { name: Vec<u8>, role: Vec<u8> },
+    /// Revokes a role from a user.
+    UserRevoke { name: Vec<u8>, role: Vec<u8> },
+    /// Lists the roles of a user.
+    UserGet { name: Vec<u8> },
+    /// Lists the names of all users.
     UserList,
-    RoleAdd {
-        name: Vec<u8>,
-    },
-    RoleDelete {
-        name: Vec<u8>,
-    },
-    RoleGrant {
-        name: Vec<u8>,
-        permission: Option<Permission>,
-    },
-    RoleRevoke {
-        name: Vec<u8>,
-        key: Vec<u8>,
-        end: Vec<u8>,
-    },
-    RoleGet {
-        name: Vec<u8>,
-    },
+    /// Adds a role without permissions.
+    RoleAdd { name: Vec<u8> },
+    /// Deletes a role and revokes it from all users.
+    RoleDelete { name: Vec<u8> },
+    /// Adds a permission to a role, or replaces the role's permission for the same range.
+    RoleGrant { name: Vec<u8>, permission: Option<Permission> },
+    /// Removes a role's permission for exactly this range.
+    RoleRevoke { name: Vec<u8>, key: Vec<u8>, end: Vec<u8> },
+    /// Lists the permissions of a role.
+    RoleGet { name: Vec<u8> },
+    /// Lists the names of all roles.
     RoleList,
     /// Returns a user's password hash to a door, which must never send it to a client.
-    GetPasswordHash {
-        name: Vec<u8>,
-    },
+    GetPasswordHash { name: Vec<u8> },
     /// Issues a token after a door has verified the password against `hash`.
-    Login {
-        name: Vec<u8>,
-        hash: Vec<u8>,
-    },
+    Login { name: Vec<u8>, hash: Vec<u8> },
     /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`, or only user 0 if authentication is
     /// disabled.
-    ResolveToken {
-        token: Vec<u8>,
-    },
+    ResolveToken { token: Vec<u8> },
     /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the door verified a password,
     /// `hash` is the hash that it used.
-    LookupUser {
-        name: Vec<u8>,
-        hash: Option<Vec<u8>>,
-    },
+    LookupUser { name: Vec<u8>, hash: Option<Vec<u8>> },
 }
 
 /// A permission on a range of keys, given as in `ops::Delete`.
@@ -108,7 +82,7 @@ pub struct Permission {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 struct User {
     id: u32,
-    /// Empty if the user cannot log in with a password.
+    /// The password hash, or empty if the user cannot log in with a password.
     hash: Vec<u8>,
     roles: Vec<Vec<u8>>,
 }
@@ -121,7 +95,7 @@ struct Role {
 /// The global auth settings, stored in `META`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 struct Settings {
-    enabled: bool,
+    is_enabled: bool,
     revision: u64,
     next_user_id: u32,
     secret: [u8; 32],
@@ -129,7 +103,7 @@ struct Settings {
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { enabled: false, revision: 1, next_user_id: 1, secret: [0; 32] }
+        Settings { is_enabled: false, revision: 1, next_user_id: 1, secret: [0; 32] }
     }
 }
 
@@ -192,10 +166,8 @@ enum Scope {
 impl User {
     fn permissions(&self, roles: &BTreeMap<Vec<u8>, Role>) -> UserPermissions {
         let granted_roles = self.roles.iter().filter_map(|role| roles.get(role));
-        UserPermissions::new(
-            self.roles.iter().any(|role| role == ROOT),
-            granted_roles.flat_map(|role| &role.permissions),
-        )
+        let is_root = self.roles.iter().any(|role| role == ROOT);
+        UserPermissions::new(is_root, granted_roles.flat_map(|role| &role.permissions))
     }
 }
 
@@ -244,7 +216,7 @@ impl AuthOp {
 
 impl Auth {
     pub fn is_enabled(&self) -> bool {
-        self.settings.enabled
+        self.settings.is_enabled
     }
 
     pub fn revision(&self) -> u64 {
@@ -279,7 +251,7 @@ impl Auth {
         self.roles = snapshot.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
         let secret = if self.is_enabled() { self.settings.secret } else { secret };
         self.settings =
-            Settings { enabled: snapshot.enabled, revision: snapshot.revision.max(1), secret, ..self.settings };
+            Settings { is_enabled: snapshot.enabled, revision: snapshot.revision.max(1), secret, ..self.settings };
         self.rebuild_permissions();
         Ok(())
     }
@@ -290,8 +262,8 @@ impl Auth {
         if let Some(stored) = table.get(&[tag::SETTINGS]) {
             auth.settings = rkyv::from_bytes::<Settings, Failure>(stored).ok()?;
         }
-        for (stored, value) in table.ascend(std::ops::Bound::Included(&[tag::ROLE])) {
-            match stored.to_vec().split_first() {
+        for (table_key, value) in table.ascend(std::ops::Bound::Included(&[tag::ROLE])) {
+            match table_key.to_vec().split_first() {
                 Some((&tag::ROLE, name)) => {
                     auth.roles.insert(name.to_vec(), rkyv::from_bytes::<Role, Failure>(value).ok()?);
                 }
@@ -306,11 +278,8 @@ impl Auth {
     }
 
     /// Recomputes `permissions` from the users and roles.
-    pub(super) fn rebuild_permissions(&mut self) {
-        self.permissions.clear();
-        for user in self.users.values() {
-            self.permissions.insert(user.id, user.permissions(&self.roles));
-        }
+    fn rebuild_permissions(&mut self) {
+        self.permissions = self.users.values().map(|user| (user.id, user.permissions(&self.roles))).collect();
     }
 
     pub fn permissions(&self, user: u32) -> Result<&UserPermissions, Status> {
@@ -352,10 +321,10 @@ impl Kv {
         let old_revision = self.auth.settings.revision;
         let was_enabled = self.auth.is_enabled();
         let start = reply::begin(out);
-        let result = match AuthOp::decode(payload) {
-            None => Err(Status::Malformed),
-            Some(op) => self.authorize_auth_op(user, &op).and_then(|()| self.execute_auth_op(op, now, out)),
-        };
+        let result = AuthOp::decode(payload).ok_or(Status::Malformed).and_then(|op| {
+            self.authorize_auth_op(user, &op)?;
+            self.execute_auth_op(op, now, out)
+        });
         let status = result.err().unwrap_or(Status::Ok);
         if status != Status::Ok {
             out.truncate(start + reply::HEADER_BYTES);

@@ -16,12 +16,13 @@ const SAMPLES_PER_INTERVAL: u64 = 10;
 /// The interval between compactions when retention is by number of revisions.
 const REVISION_MODE_INTERVAL: u64 = 300_000_000_000;
 
+#[derive(Default)]
 pub struct AutoCompactor {
     retention: Retention,
     /// The most recent samples of the revision.
     samples: VecDeque<u64>,
     sampled_at: Nanos,
-    /// The time of the next sample: 0 before the first one, and `Nanos::MAX` if sampling is off.
+    /// The time of the next sample: 0 before the first sample, and `Nanos::MAX` if sampling is off.
     next_sample_at: Nanos,
     next_compaction_at: Nanos,
     /// The revision to compact to, as of the last sample.
@@ -31,14 +32,8 @@ pub struct AutoCompactor {
 impl AutoCompactor {
     pub fn new(retention: Retention) -> AutoCompactor {
         let is_enabled = matches!(retention, Retention::Period(1..) | Retention::Revisions(_));
-        AutoCompactor {
-            retention,
-            samples: VecDeque::new(),
-            sampled_at: Nanos(0),
-            next_sample_at: if is_enabled { Nanos(0) } else { Nanos::MAX },
-            next_compaction_at: Nanos::MAX,
-            target_revision: 0,
-        }
+        let next_sample_at = if is_enabled { Nanos(0) } else { Nanos::MAX };
+        AutoCompactor { retention, next_sample_at, next_compaction_at: Nanos::MAX, ..AutoCompactor::default() }
     }
 
     pub fn next_sample_at(&self) -> Nanos {
@@ -63,11 +58,12 @@ impl AutoCompactor {
             _ => (REVISION_MODE_INTERVAL, REVISION_MODE_INTERVAL, 1),
         };
         if self.next_sample_at == Nanos(0) {
-            (self.next_sample_at, self.next_compaction_at) = (now, now.plus(Nanos(period)));
+            self.next_sample_at = now;
+            self.next_compaction_at = now.plus(Nanos(period));
         }
         // Skip samples that would be discarded anyway.
-        let earliest = Nanos(now.0.saturating_sub(interval.saturating_mul(max_samples)));
-        self.next_sample_at = self.next_sample_at.max(earliest);
+        let earliest_sample_at = Nanos(now.0.saturating_sub(interval.saturating_mul(max_samples)));
+        self.next_sample_at = self.next_sample_at.max(earliest_sample_at);
         while self.next_sample_at <= now {
             self.target_revision = match self.retention {
                 Retention::Revisions(count) => revision.saturating_sub(count),
@@ -77,7 +73,8 @@ impl AutoCompactor {
             if self.samples.len() as u64 > max_samples {
                 self.samples.pop_front();
             }
-            (self.sampled_at, self.next_sample_at) = (self.next_sample_at, self.next_sample_at.plus(Nanos(interval)));
+            self.sampled_at = self.next_sample_at;
+            self.next_sample_at = self.sampled_at.plus(Nanos(interval));
         }
     }
 
@@ -107,9 +104,7 @@ mod tests {
         let (mut compactor, mut compacted, mut results) = (AutoCompactor::new(retention), 0, Vec::new());
         for minute in 0..minutes {
             compactor.advance(Nanos(7 + minute * MINUTE), minute + 1);
-            if let Some(target_revision) =
-                compactor.due_revision().filter(|target_revision| *target_revision > compacted)
-            {
+            if let Some(target_revision) = compactor.due_revision().filter(|revision| *revision > compacted) {
                 compactor.start_next_interval();
                 compacted = target_revision;
                 results.push((minute, target_revision));
@@ -138,8 +133,8 @@ mod tests {
         compactor.advance(Nanos(1_000 * MINUTE), 9);
         assert_eq!(compactor.due_revision(), Some(9));
         assert!(compactor.samples.len() < 12, "no more than is needed");
-        let mut restarted = AutoCompactor::new(Retention::Period(10 * MINUTE));
-        restarted.advance(Nanos(1_000 * MINUTE), 9);
-        assert_eq!(restarted.due_revision(), None, "the age of earlier revisions is unknown");
+        let mut restarted_compactor = AutoCompactor::new(Retention::Period(10 * MINUTE));
+        restarted_compactor.advance(Nanos(1_000 * MINUTE), 9);
+        assert_eq!(restarted_compactor.due_revision(), None, "the age of earlier revisions is unknown");
     }
 }

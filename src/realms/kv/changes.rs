@@ -9,7 +9,7 @@ use super::ops::Record;
 use super::read_view::ReadView;
 use super::store::{Change, KEYS, LATEST, Revision, Store, Version, split_record};
 
-/// A change costs one visit, plus one for every this many bytes of its value.
+/// A change costs one visit, plus one more for each block of this many bytes in its value.
 const BYTES_PER_VISIT: usize = 1 << 10;
 
 /// A change of one key.
@@ -21,7 +21,7 @@ pub struct KeyChange<'a> {
     pub record: Record<'a>,
     /// The version that this change replaced, unless it has been compacted.
     pub previous: Option<Record<'a>>,
-    /// The revision that replaced this version. Only a walk sets it.
+    /// The revision that replaced this version. Only `ReadView::walk` sets this field.
     replaced_at: Option<u64>,
 }
 
@@ -45,7 +45,7 @@ impl<'a> KeyChange<'a> {
 enum Location {
     /// The key has not changed since the compaction. Its bytes are at this position in `HistoryCursor::keys`.
     Table { offset: usize, length: u16 },
-    /// The version is stored in the history entry with this number, which replaced it.
+    /// The change with this number replaced the version, so its history entry holds the version.
     History(u64),
 }
 
@@ -56,10 +56,10 @@ pub struct HistoryCursor {
     base_versions: Vec<(Revision, Location)>,
     /// The base versions that the first pass has not yielded yet. A heap spreads the cost of sorting over many calls. The number
     /// of the change that wrote a version breaks ties.
-    unsorted: BinaryHeap<Reverse<(Revision, u64, Location)>>,
+    unsorted_versions: BinaryHeap<Reverse<(Revision, u64, Location)>>,
     keys: Vec<u8>,
     /// Whether the walk skips the base versions and yields only later changes.
-    skip_base: bool,
+    skips_base: bool,
     /// For each change after the compaction, the distance to the next change of its key, or 0 if there is none.
     next_distances: Vec<u32>,
     /// The number of the first change after the compaction.
@@ -75,6 +75,7 @@ enum Phase {
     ScanKeys(Vec<u8>),
     /// Fills `next_distances` and finds the base versions of the keys that have changed, starting at this change.
     LinkChanges(u64),
+    /// Yields the base versions, starting at this index in `base_versions`.
     EmitBase(usize),
     /// Yields the later changes. Holds the numbers of the next change and of the first change of its revision.
     EmitChanges(u64, u64),
@@ -84,7 +85,7 @@ impl HistoryCursor {
     /// The memory that the cursor's index uses, in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of_val(&self.base_versions[..])
-            + size_of_val(self.unsorted.as_slice())
+            + size_of_val(self.unsorted_versions.as_slice())
             + self.keys.len()
             + size_of_val(&self.next_distances[..])
     }
@@ -95,12 +96,12 @@ impl HistoryCursor {
     }
 
     fn add_base_version(&mut self, version: Version<'_>, change: u64, location: Location) {
-        self.unsorted.push(Reverse(((version.mod_revision(), version.sub_revision()), change, location)));
+        self.unsorted_versions.push(Reverse(((version.mod_revision(), version.sub_revision()), change, location)));
     }
 
-    /// Moves the oldest version from `unsorted` to `base_versions`.
+    /// Moves the oldest version from `unsorted_versions` to `base_versions`.
     fn sort_one(&mut self) {
-        let Some(Reverse((revision, _, location))) = self.unsorted.pop() else { return };
+        let Some(Reverse((revision, _, location))) = self.unsorted_versions.pop() else { return };
         // Keep the (revision, sub-revision) pairs strictly increasing, because etcd's data file needs a unique pair for each
         // change. Versions from feature level 1 have no sub-revisions and could otherwise collide.
         let min_revision = self.base_versions.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
@@ -113,26 +114,14 @@ impl ReadView {
     /// history.
     pub fn walk_after(&self, revision: u64) -> HistoryCursor {
         let first_change = self.store.first_change_at(revision + 1);
-        HistoryCursor {
-            first_change,
-            skip_base: true,
-            phase: Phase::LinkChanges(first_change),
-            ..HistoryCursor::default()
-        }
+        let phase = Phase::LinkChanges(first_change);
+        HistoryCursor { first_change, skips_base: true, phase, ..HistoryCursor::default() }
     }
 
     /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
     pub fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> bool {
         *visits = self.visit_budget(*visits);
         self.with_store(|store| store.walk(cursor, visits, visitor))
-    }
-
-    /// Every lease with its granted TTL in seconds.
-    pub fn all_leases(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.store.tables[super::LEASES].ascend(Bound::Unbounded).filter_map(|(key, value)| {
-            let id = key.to_vec().try_into().map(u64::from_be_bytes).ok()?;
-            Some((id, super::lease::LeaseRecord::decode(value)?.ttl_s))
-        })
     }
 }
 
@@ -146,7 +135,7 @@ impl Store {
         while !self.should_yield(*visits, initial_budget) {
             match std::mem::take(&mut cursor.phase) {
                 Phase::Begin => {
-                    cursor.first_change = self.first_change_at(self.compacted + 1);
+                    cursor.first_change = self.first_change_at(self.compact_revision + 1);
                     cursor.phase = Phase::ScanKeys(Vec::new());
                 }
                 Phase::ScanKeys(start_key) => {
@@ -160,7 +149,7 @@ impl Store {
                         }
                         *visits -= 1;
                         let (change, version) = split_record(record);
-                        if version.is_live() && version.mod_revision() <= self.compacted {
+                        if version.is_live() && version.mod_revision() <= self.compact_revision {
                             let location = Location::Table { offset: cursor.keys.len(), length: key.len() as u16 };
                             cursor.add_base_version(version, change, location);
                             cursor.keys.extend_from_slice(&key);
@@ -178,7 +167,7 @@ impl Store {
                             cursor.next_distances[predecessor as usize] =
                                 (entry.number - cursor.first_change - predecessor) as u32;
                         } else if let Some((version, change)) = Change::parse(entry).previous().zip(entry.previous)
-                            && !cursor.skip_base
+                            && !cursor.skips_base
                         {
                             cursor.add_base_version(version, change, Location::History(entry.number));
                         }
@@ -191,22 +180,21 @@ impl Store {
                 Phase::EmitBase(position) => {
                     cursor.sort_one();
                     let Some(&(revision, location)) = cursor.base_versions.get(position) else {
-                        cursor.unsorted.shrink_to_fit();
+                        cursor.unsorted_versions.shrink_to_fit();
                         cursor.phase = Phase::EmitChanges(cursor.first_change, cursor.first_change);
                         continue;
                     };
                     cursor.phase = Phase::EmitBase(position + 1);
                     *visits -= 1;
                     let base_record = match location {
-                        Location::Table { offset: position, length } => {
-                            let key = &cursor.keys[position..position + usize::from(length)];
+                        Location::Table { offset, length } => {
+                            let key = &cursor.keys[offset..offset + usize::from(length)];
                             self.get_at(key, LATEST).map(|version| (version.record(key), None))
                         }
-                        Location::History(number) => self
-                            .history
-                            .entry(number)
-                            .map(Change::parse)
-                            .and_then(|next| Some((next.previous()?.record(next.key), Some(next.revision)))),
+                        Location::History(number) => {
+                            let next = self.change(number);
+                            next.and_then(|next| Some((next.previous()?.record(next.key), Some(next.revision))))
+                        }
                     };
                     if let Some((record, replaced_at)) = base_record {
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
@@ -214,21 +202,21 @@ impl Store {
                     }
                 }
                 Phase::EmitChanges(position, first_change) => {
-                    let Some(entry) = self.history.entry(position) else { return true };
-                    let change = Change::parse(entry);
+                    let Some(change) = self.change(position) else { return true };
                     if change.revision > self.revision {
                         return true; // The change belongs to an unfinished command.
                     }
                     // The sub-revision is the distance from the first change of the same revision.
-                    let prior = position.checked_sub(1).and_then(|prior| self.history.entry(prior));
-                    let is_same_revision = prior.is_some_and(|prior| Change::parse(prior).revision == change.revision);
+                    let prior_change = position.checked_sub(1).and_then(|number| self.change(number));
+                    let is_same_revision =
+                        prior_change.is_some_and(|prior_change| prior_change.revision == change.revision);
                     let first_change =
                         if is_same_revision && position > cursor.first_change { first_change } else { position };
                     cursor.phase = Phase::EmitChanges(position + 1, first_change);
                     *visits -= 1;
                     let revision = (change.revision, (position - first_change) as u32);
                     let key = change.key;
-                    let previous = change.previous().map(|prior| prior.record(key));
+                    let previous = change.previous().map(|version| version.record(key));
                     if change.is_deletion {
                         let record = Record { mod_revision: revision.0, ..Record::from_key(key) };
                         visitor(&KeyChange { revision, is_deletion: true, record, previous, replaced_at: None });
@@ -236,9 +224,9 @@ impl Store {
                     }
                     let (new_version, replaced_at) =
                         match cursor.next_distances[(position - cursor.first_change) as usize] {
-                            0 => (self.tables[KEYS].get(key).map(|record| self.parse_version(record)), None),
+                            0 => (self.tables[KEYS].get(key).map(|record| split_record(record).1), None),
                             distance => {
-                                let next = self.history.entry(position + u64::from(distance)).map(Change::parse);
+                                let next = self.change(position + u64::from(distance));
                                 (next.and_then(|next| next.previous()), next.map(|next| next.revision))
                             }
                         };

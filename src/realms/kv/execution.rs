@@ -21,7 +21,7 @@ pub(super) struct Execution {
     pub sub_revision: u32,
     /// The offset of this revision's event group, once the group has been started.
     pub group_offset: Option<usize>,
-    pub events_omitted: bool,
+    pub has_omitted_events: bool,
     /// The level of detail that watchers required when this revision changed its first key.
     pub detail: Option<WatchDetail>,
     /// The revision before the command.
@@ -44,46 +44,36 @@ impl Execution {
         leases.clear();
         plan.clear();
         open_replies.clear();
-        let (scanned_records, dropped_bytes) =
-            if op_index == 0 { (0, 0) } else { (self.scanned_records, self.dropped_bytes) };
-        Execution {
-            op_index,
-            leases,
-            plan,
-            open_replies,
-            start_revision,
-            scanned_records,
-            dropped_bytes,
-            ..Execution::default()
+        let mut next = Execution { op_index, leases, plan, open_replies, start_revision, ..Execution::default() };
+        // The limits on reads apply to the whole command.
+        if op_index > 0 {
+            next.scanned_records = self.scanned_records;
+            next.dropped_bytes = self.dropped_bytes;
         }
+        next
     }
 }
 
 pub(super) enum PlanItem {
     /// The step at `index` in one branch of a transaction node.
-    Step {
-        node: usize,
-        is_then: bool,
-        index: usize,
-    },
-    BeginTxn {
-        succeeded: bool,
-    },
+    Step { node: usize, is_then: bool, index: usize },
+    /// Begins the reply of a transaction node. `succeeded` is true if its compares held.
+    BeginTxn { succeeded: bool },
+    /// Finishes the innermost unfinished reply.
     EndTxn,
     /// A delete outside a transaction.
     Delete,
     /// Deletes all keys of a lease, then the lease.
-    Revoke {
-        lease: u64,
-    },
+    Revoke { lease: u64 },
 }
 
 /// The progress of a step that takes several turns.
+#[derive(Default)]
 pub(super) struct ScanState {
     /// The offset of the step's reply in the output.
     pub reply_offset: usize,
-    pub deleted: u64,
-    pub partial: bool,
+    pub deleted_count: u64,
+    pub is_truncated: bool,
     pub builder: Option<RangeBuilder>,
     /// The continuation key.
     pub next_key: Option<Vec<u8>>,

@@ -5,7 +5,6 @@ use std::ops::Bound;
 use quorate_base::{Nanos, work};
 use quorate_state::History;
 
-use super::auth::AuthSnapshot;
 use super::changes::KeyChange;
 use super::lease::{LeaseRecord, ttl_nanos};
 use super::move_state::Verification;
@@ -43,25 +42,28 @@ impl Kv {
         let first_keys = |table: usize| -> Vec<Vec<u8>> {
             store.tables[table].ascend(Bound::Unbounded).take(DELETES_PER_TURN).map(|(key, _)| key.to_vec()).collect()
         };
-        let [attached, leases] = [LEASE_KEYS, LEASES].map(first_keys);
+        let [attachments, leases] = [LEASE_KEYS, LEASES].map(first_keys);
         let had_keys = !store.tables[KEYS].is_empty();
         for _ in 0..DELETES_PER_TURN {
             let Some(key) = store.tables[KEYS].first_from(&[]).map(|(key, _)| key.to_vec()) else { break };
             store.purge(&key);
             store.tables[KEYS].trim_read_cache();
         }
-        attached.iter().for_each(|key| _ = store.tables[LEASE_KEYS].remove(key));
+        attachments.iter().for_each(|key| _ = store.tables[LEASE_KEYS].remove(key));
         for lease in leases.iter().filter_map(|lease| lease[..].try_into().ok()) {
             self.remove_lease(u64::from_be_bytes(lease));
         }
         self.is_freeing = false;
-        if had_keys || !(attached.is_empty() && leases.is_empty()) {
+        if had_keys || !(attachments.is_empty() && leases.is_empty()) {
             return reply_flag::MORE;
         }
         let store = &mut self.store;
         store.freed_changes = std::mem::take::<History>(&mut store.history).end();
         store.history.start_at(store.freed_changes);
-        (store.revision, store.compacted, store.change_bytes, self.move_state.partial_changes) = (1, 0, 0, 0);
+        store.revision = 1;
+        store.compact_revision = 0;
+        store.change_bytes = 0;
+        self.move_state.partial_changes = 0;
         0
     }
 
@@ -69,14 +71,11 @@ impl Kv {
     pub(super) fn import(&mut self, change: &KeyChange<'_>) {
         let record = &change.record;
         self.store.revision = self.store.revision.max(change.revision.0);
-        let (previous, lease) = if change.is_deletion {
-            (self.store.delete(change.revision.0, record.key), 0)
-        } else {
-            let origin = Some((record.create_revision, record.version));
-            (
-                self.store.put_with_metadata(change.revision, record.key, record.value, record.lease, origin),
-                record.lease,
-            )
+        let lease = if change.is_deletion { 0 } else { record.lease };
+        let metadata = Some((record.create_revision, record.version));
+        let previous = match change.is_deletion {
+            true => self.store.delete(change.revision.0, record.key),
+            false => self.store.put(change.revision, record.key, record.value, lease, metadata),
         };
         self.attach(record.key, previous.map_or(0, |previous| previous.lease), lease);
     }
@@ -89,7 +88,7 @@ impl Kv {
     }
 
     /// Applies the source's changes with their original revisions. A revision may span several commands, and becomes visible with
-    /// the last one.
+    /// the last of them.
     pub(super) fn apply_source_changes(
         &mut self,
         ctx: &ApplyContext,
@@ -117,10 +116,10 @@ impl Kv {
         execution.sub_revision = self.move_state.partial_changes;
         if execution.sub_revision > 0 && self.watch_detail.get() != WatchDetail::Off {
             super::write::begin_group(&mut execution, effects);
-            execution.events_omitted = true; // An earlier command began this revision, and its events were not kept.
+            execution.has_omitted_events = true; // An earlier command began this revision, and its events were not kept.
         }
         for change in &changes {
-            let (KeyChange { revision: (revision, sub_revision), .. }, record) = (*change, change.record);
+            let ((revision, sub_revision), record) = (change.revision, change.record);
             if sub_revision == 0 {
                 self.commit(&mut execution, effects);
                 execution = execution.reset(0, self.store.revision);
@@ -129,13 +128,10 @@ impl Kv {
                 self.delete_key(record.key, false, &mut execution, effects);
                 execution.sub_revision > sub_revision
             } else {
-                self.put(
-                    &PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 },
-                    &mut execution,
-                    effects,
-                );
-                let written = self.store.last_written();
-                (written.create_revision(), written.version()) == (record.create_revision, record.version)
+                let put = PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 };
+                self.put(&put, &mut execution, effects);
+                let new_version = self.store.last_written();
+                (new_version.create_revision(), new_version.version()) == (record.create_revision, record.version)
             };
             execution.sub_revision = sub_revision + 1;
             if !is_consistent {
@@ -172,19 +168,6 @@ impl Kv {
         LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
         self.timers.set(lease, ttl_nanos(ttl_s), now);
     }
-
-    pub(super) fn copy_users(
-        &mut self,
-        users: AuthSnapshot,
-        secret: [u8; 32],
-        effects: &mut Effects,
-    ) -> Result<(), Status> {
-        effects.work = work::TURN_BUDGET;
-        self.auth.replace(users, secret)?;
-        self.store_auth();
-        self.force_watch_resync(effects);
-        Ok(())
-    }
 }
 
 impl Store {
@@ -195,6 +178,6 @@ impl Store {
             self.live_bytes -= (key.len() + record.len()) as u64;
         }
         self.tables[KEYS].remove(key);
-        self.deleted.remove(key);
+        self.deleted_keys.remove(key);
     }
 }

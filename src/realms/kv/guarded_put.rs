@@ -1,8 +1,8 @@
 //! The guarded put: write a key if it has a given mod revision, and otherwise optionally read it.
 //!
 //! Kubernetes creates and updates all objects this way. As a general transaction, the request would hold its key three times.
-//! The doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs
-//! no plan. Its reply equals that of the transaction.
+//! The doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs no plan. The reply
+//! equals that of the transaction.
 
 use quorate_state::Command;
 
@@ -16,6 +16,8 @@ use super::{Kv, VISITS_PER_TURN};
 use crate::reply::{self, Status};
 use crate::{Effects, Progress};
 
+/// The payload of an `UPDATE` command:
+///
 /// ```text
 /// 0 revision u64 | 8 lease u64 | 16 flags u16 | 18 get_on_failure u16 | 20 key length u32 | 24 key | value
 /// ```
@@ -77,8 +79,7 @@ impl<'a> GuardedPut<'a> {
     /// Returns `None` if the payload is malformed.
     pub fn parse(payload: &'a [u8]) -> Option<GuardedPut<'a>> {
         let (header, body) = payload.split_first_chunk::<HEADER_BYTES>()?;
-        let read_u64 =
-            |offset: usize| header[offset..].first_chunk().map_or(0, |read_u64| u64::from_le_bytes(*read_u64));
+        let read_u64 = |offset: usize| header[offset..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let flags = u16::from_le_bytes([header[16], header[17]]);
         let (key, value) = body.split_at_checked((read_u64(16) >> 32) as usize)?;
         let put = PutRef { key, value, lease: read_u64(8), flags };
@@ -113,9 +114,8 @@ impl Kv {
         execution: &mut Execution,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
-        if self.authorize_guarded_put(user, &request.put, &mut execution.leases, &mut { VISITS_PER_TURN })?
-            == Progress::Pending
-        {
+        let mut visits = VISITS_PER_TURN;
+        if self.authorize_guarded_put(user, &request.put, &mut execution.leases, &mut visits)? == Progress::Pending {
             return Ok(Progress::Pending);
         }
         request.put.check()?;

@@ -40,7 +40,7 @@ impl KvImporter {
     pub fn finish(mut self, revision: u64, compacted: u64) -> Kv {
         let kv = &mut self.kv;
         kv.store.revision = kv.store.revision.max(revision).max(compacted);
-        kv.store.compacted = compacted;
+        kv.store.compact_revision = compacted;
         while !kv.store.free_history(FREES_PER_STEP, 1, compacted) {}
         kv.store_auth();
         self.kv

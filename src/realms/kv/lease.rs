@@ -68,34 +68,33 @@ impl Kv {
             reply::write_status(reply, status, self.store.revision);
             return Progress::Done;
         }
-        let mut exec = self.execution.take().unwrap_or_else(|| {
-            let mut exec = self.begin_execution();
-            exec.open_replies.push((reply::begin(reply), true));
+        let mut execution = self.execution.take().unwrap_or_else(|| {
+            let mut execution = self.begin_execution();
+            execution.open_replies.push((reply::begin(reply), true));
             if status == Status::Moved {
                 ForwardedRequest { kind: ops::RENEW, is_auth_enabled: self.auth.is_enabled(), user: 0, payload: &[] }
                     .write(reply);
             }
-            exec
+            execution
         });
         let mut visits = VISITS_PER_TURN;
-        for renewal in payload.as_chunks::<16>().0.iter().skip(exec.op_index) {
+        for renewal in payload.as_chunks::<16>().0.iter().skip(execution.op_index) {
             let [lease, user] =
                 [0, 8].map(|offset| u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes")));
-            let authorization = self.authorize_renew(user as u32, lease, &mut exec.leases, &mut visits);
+            let authorization = self.authorize_renew(user as u32, lease, &mut execution.leases, &mut visits);
             if authorization == Ok(Progress::Pending) {
-                self.execution = Some(exec);
+                self.execution = Some(execution);
                 return Progress::Pending;
             }
-            exec.op_index += 1;
-            exec.leases.clear();
+            execution.op_index += 1;
+            execution.leases.clear();
+            let code = if authorization.is_ok() { 0 } else { ops::DENIED };
             if status == Status::Moved {
-                reply.extend(
-                    [lease, if authorization.is_ok() { 0 } else { ops::DENIED }].map(u64::to_le_bytes).as_flattened(),
-                );
+                reply.extend([lease, code].map(u64::to_le_bytes).as_flattened());
                 continue;
             }
             if authorization.is_err() {
-                reply.extend_from_slice(&ops::DENIED.to_le_bytes());
+                reply.extend_from_slice(&code.to_le_bytes());
                 continue;
             }
             let ttl_s = self.lease_ttl(lease).unwrap_or(0);
@@ -106,10 +105,10 @@ impl Kv {
                 self.store.activity.leases_renewed += 1;
             }
         }
-        if let Some((start, _)) = exec.open_replies.pop() {
+        if let Some((start, _)) = execution.open_replies.pop() {
             reply::finish(reply, start, status, 0, self.store.revision);
         }
-        self.spare_execution = exec;
+        self.spare_execution = execution;
         Progress::Done
     }
 
@@ -123,31 +122,25 @@ impl Kv {
     pub(super) fn on_expire(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
         let (words, _) = payload.as_chunks::<8>();
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-        let Some(lease) = words.next() else {
-            reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
-            return Progress::Done;
-        };
-        if !self.can_expire_leases() {
+        let lease = words.next();
+        let status = match (lease, lease.and_then(|lease| self.lease_record(lease))) {
+            (None, _) => Status::Malformed,
             // Only the primary of a move expires leases. The timer restarts when this cluster becomes the primary.
-            reply::write_status(&mut effects.reply, Status::Moved, self.store.revision);
-            return Progress::Done;
-        }
-        if self.maintenance.has_alarm(alarm::CORRUPT)
-            && let Some(record) = self.lease_record(lease)
-        {
-            self.start_timer(lease, record.ttl_s, self.latest_time); // The alarm forbids deleting keys: retry later.
-            reply::write_status(&mut effects.reply, Status::Corrupt, self.store.revision);
-            return Progress::Done;
-        }
-        // Ignore the expiry if the lease was renewed after the leader proposed it.
-        if let (Some(expected_renewed_at), Some(record)) = (words.next(), self.lease_record(lease))
-            && expected_renewed_at != record.renewed_at.0
-        {
-            self.start_timer(lease, record.ttl_s, record.renewed_at);
-            reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
-            return Progress::Done;
-        }
-        self.expire(lease, effects)
+            _ if !self.can_expire_leases() => Status::Moved,
+            // The alarm forbids deleting keys, so retry later.
+            (Some(lease), Some(record)) if self.maintenance.has_alarm(alarm::CORRUPT) => {
+                self.start_timer(lease, record.ttl_s, self.latest_time);
+                Status::Corrupt
+            }
+            // Ignore the expiry if the lease was renewed after the leader proposed it.
+            (Some(lease), Some(record)) if words.next().is_some_and(|renewed_at| renewed_at != record.renewed_at.0) => {
+                self.start_timer(lease, record.ttl_s, record.renewed_at);
+                Status::Ok
+            }
+            (Some(lease), _) => return self.expire(lease, effects),
+        };
+        reply::write_status(&mut effects.reply, status, self.store.revision);
+        Progress::Done
     }
 
     /// Creates a lease, choosing an id if `lease` is 0. Returns the id and the granted TTL in seconds.
@@ -171,8 +164,8 @@ impl Kv {
         loop {
             self.lease_id_counter += 1;
             // Scramble the counter, so that ids do not look like small sequence numbers.
-            let mixed = self.lease_id_counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let lease = (mixed ^ mixed >> 29) & (i64::MAX as u64);
+            let hash = self.lease_id_counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let lease = (hash ^ hash >> 29) & (i64::MAX as u64);
             if lease != 0 && self.lease_ttl(lease).is_none() {
                 return lease;
             }

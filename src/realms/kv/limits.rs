@@ -45,13 +45,13 @@ impl Kv {
         let stops_early =
             limit > 0 && range.sort == ArchivedSort::Key || range.flags.to_native() & flag::COUNT_ONLY != 0;
         match stops_early && !range.has_filters() && range.revision == 0 {
-            true => total.min(u64::from(limit) + count_records(&self.store.deleted, bounds)),
+            true => total.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds)),
             false => total,
         }
     }
 
     /// Whether a range holds only deleted keys. The range's end must not be empty.
     pub(super) fn is_all_deleted(&self, bounds: (&[u8], &[u8])) -> bool {
-        count_records(&self.store.tables[KEYS], bounds) == count_records(&self.store.deleted, bounds)
+        count_records(&self.store.tables[KEYS], bounds) == count_records(&self.store.deleted_keys, bounds)
     }
 }

@@ -19,17 +19,15 @@ use crate::reply::{self, Status};
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum MaintenanceOp {
     /// Lists the alarms of this kind, or all alarms if it is 0.
-    ListAlarms {
-        kind: u64,
-    },
+    ListAlarms { kind: u64 },
+    /// Activates an alarm. An unknown kind is ignored.
     RaiseAlarm(Alarm),
+    /// Deactivates an alarm, if it is active.
     ClearAlarm(Alarm),
+    /// Replaces the quota and the history retention.
     SetPolicy(StoragePolicy),
     /// Announces a downgrade to this minor version of etcd, or cancels it with 0. With `validate_only`, only validates the request.
-    Downgrade {
-        minor: u64,
-        validate_only: bool,
-    },
+    Downgrade { minor: u64, validate_only: bool },
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,7 +81,7 @@ pub struct Maintenance {
 
 /// The record's key in `META`.
 const META_KEY: &[u8; 1] = b"L";
-/// The maximum number of alarms. Further ones are ignored.
+/// The maximum number of alarms. Further alarms are ignored.
 const ALARMS_MAX: usize = 1_000;
 /// The maximum number of bytes that one operation may add. Only puts with `KEEP_VALUE` can exceed it.
 const COST_MAX: u64 = 4 << 20;
@@ -101,9 +99,8 @@ impl MaintenanceOp {
 impl super::ReadView {
     /// The target etcd minor version, if a downgrade is in progress.
     pub fn downgrade(&self) -> Option<u64> {
-        Maintenance::rebuild(&self.store.tables[META])
-            .map(|maintenance| maintenance.downgrade)
-            .filter(|minor| *minor != 0)
+        let maintenance = Maintenance::rebuild(&self.store.tables[META])?;
+        (maintenance.downgrade != 0).then_some(maintenance.downgrade)
     }
 }
 
@@ -237,7 +234,7 @@ impl Kv {
         }
         // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them,
         // so a fully compacted store must accept the write.
-        let can_shrink = self.store.compacted < self.store.revision || self.level < OLDEST_LEVEL;
+        let can_shrink = self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
         let is_over_budget = retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
             return Err(Status::NoSpace);

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use super::ops::*;
 use crate::reply::Status;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelRecord {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
@@ -23,21 +23,17 @@ pub struct ModelRecord {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum OpResult {
+    /// The operation failed with this status.
     Rejected(Status),
+    /// The result of a put, with the previous version if it was requested.
     Put(Option<Rc<ModelRecord>>),
-    Deleted {
-        count: u64,
-        records: Vec<Rc<ModelRecord>>,
-        is_complete: bool,
-    },
-    /// The result of a range read. `is_complete` is false if the reply was truncated at its size limit.
-    Range {
-        count: u64,
-        records: Vec<Rc<ModelRecord>>,
-        more: bool,
-        is_complete: bool,
-    },
+    /// The result of a deletion or revocation. `is_complete` is false if the reply was truncated at its size limit.
+    Deleted { count: u64, records: Vec<Rc<ModelRecord>>, is_complete: bool },
+    /// The result of a range read. `is_complete` has the same meaning as in `Deleted`.
+    Range { count: u64, records: Vec<Rc<ModelRecord>>, more: bool, is_complete: bool },
+    /// Whether the compares of a transaction held, and the results of its steps.
     Txn(bool, Vec<OpResult>),
+    /// The result of a grant or a compaction.
     Done,
 }
 
@@ -93,9 +89,7 @@ impl Model {
                 version: previous.as_ref().map_or(1, |record| record.version + 1),
                 lease,
             },
-            None => {
-                ModelRecord { key: key.into(), value: vec![], mod_revision, create_revision: 0, version: 0, lease: 0 }
-            }
+            None => ModelRecord { key: key.into(), mod_revision, ..ModelRecord::default() },
         };
         if value.is_some() || previous.is_some() {
             let record = Rc::new(record);
@@ -140,21 +134,16 @@ impl Model {
             }
             Op::Revoke { lease } => {
                 self.leases.remove(lease).ok_or(Status::LeaseNotFound)?;
-                let records = self.records_in(b"\0", b"\0", u64::MAX);
-                let attached: Vec<Rc<ModelRecord>> =
-                    records.into_iter().filter(|record| record.lease == *lease).collect();
-                for record in &attached {
+                let mut attached_records = self.records_in(b"\0", b"\0", u64::MAX);
+                attached_records.retain(|record| record.lease == *lease);
+                for record in &attached_records {
                     self.write(&record.key, None);
                 }
-                OpResult::Deleted { count: attached.len() as u64, records: vec![], is_complete: true }
+                OpResult::Deleted { count: attached_records.len() as u64, records: vec![], is_complete: true }
             }
+            Op::Compact { revision } if *revision <= self.compacted => return Err(Status::Compacted),
+            Op::Compact { revision } if *revision > self.revision => return Err(Status::FutureRevision),
             Op::Compact { revision } => {
-                if *revision <= self.compacted {
-                    return Err(Status::Compacted);
-                }
-                if *revision > self.revision {
-                    return Err(Status::FutureRevision);
-                }
                 self.compacted = *revision;
                 if self.keeps_history {
                     return Ok(OpResult::Done);
@@ -195,22 +184,22 @@ impl Model {
     }
 
     fn delete(&mut self, delete: &Delete) -> OpResult {
-        let mut deleted = self.records_in(&delete.key, &delete.end, u64::MAX);
-        for record in &deleted {
+        let mut records = self.records_in(&delete.key, &delete.end, u64::MAX);
+        for record in &records {
             self.write(&record.key, None);
         }
-        let count = deleted.len() as u64;
+        let count = records.len() as u64;
         if delete.flags & flag::PREV_KV == 0 {
-            deleted.clear();
+            records.clear();
         }
-        OpResult::Deleted { count, records: deleted, is_complete: true }
+        OpResult::Deleted { count, records, is_complete: true }
     }
 
     pub fn check_revision(&self, revision: u64) -> Result<(), Status> {
         match revision {
             0 => Ok(()),
-            r if r > self.revision => Err(Status::FutureRevision),
-            r if r < self.compacted => Err(Status::Compacted),
+            _ if revision > self.revision => Err(Status::FutureRevision),
+            _ if revision < self.compacted => Err(Status::Compacted),
             _ => Ok(()),
         }
     }
@@ -241,9 +230,9 @@ impl Model {
             records.truncate(range.limit as usize);
         }
         if range.flags & flag::KEYS_ONLY != 0 {
-            records
-                .iter_mut()
-                .for_each(|record| *record = Rc::new(ModelRecord { value: vec![], ..ModelRecord::clone(record) }));
+            for record in &mut records {
+                Rc::make_mut(record).value.clear();
+            }
         }
         OpResult::Range { count, records, more, is_complete: true }
     }

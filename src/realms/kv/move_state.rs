@@ -2,7 +2,7 @@
 //!
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
-use quorate_base::Nanos;
+use quorate_base::{Nanos, work};
 use quorate_state::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -71,7 +71,7 @@ pub struct MoveState {
     pub created_root: bool,
     /// The last revision replicated to the source. Later history is retained for replication, even if it is compacted.
     pub replicated_revision: u64,
-    /// If set, the reason why a rollback is no longer possible.
+    /// The reason why a rollback is no longer possible, if any.
     pub close_reason: Option<String>,
     pub verification: Option<Verification>,
     /// One in this many reads is compared with the source's response. 0 disables sampling.
@@ -102,74 +102,54 @@ pub struct Comparison {
 pub enum MoveOp {
     /// Makes the sender the owner of the move.
     Claim,
-    /// Changes nothing. Its reply shows the effect of all earlier commands.
+    /// Changes nothing. The reply shows the effect of all earlier commands.
     GetState,
     /// Begins a load. The realm must be unused, unless it is a copy already.
-    Start {
-        cluster_id: u64,
-    },
-    /// Removes a slice of the data. The reply has the flag `MORE` until all is gone.
+    Start { cluster_id: u64 },
+    /// Removes a slice of the data. The reply has the flag `MORE` while data remains.
     Clear,
     /// Adds key versions from a snapshot of the source.
-    Load {
-        changes: Vec<u8>,
-    },
-    Loaded {
-        revision: u64,
-        compacted: u64,
-    },
+    Load { changes: Vec<u8> },
+    /// Completes the load with the snapshot's revision and compacted revision, and begins to follow the source.
+    Loaded { revision: u64, compacted: u64 },
     /// Applies the source's changes that follow `after`, which is a revision and a count of `partial_changes`. Afterwards the
     /// revision is `complete_revision`.
-    Follow {
-        after: (u64, u32),
-        changes: Vec<u8>,
-        complete_revision: u64,
-    },
-    /// Sets the TTL of each lease. A TTL of 0 removes it.
+    Follow { after: (u64, u32), changes: Vec<u8>, complete_revision: u64 },
+    /// Sets the TTL of each lease. A TTL of 0 removes the lease.
     SetLeases(Vec<(u64, u64)>),
-    SetAuth {
-        users: AuthSnapshot,
-        secret: [u8; 32],
-    },
-    Compact {
-        revision: u64,
-    },
+    /// Replaces all users and roles with those of the source. `secret` is the key that signs tokens.
+    SetAuth { users: AuthSnapshot, secret: [u8; 32] },
+    /// Compacts the history, even in a phase that rejects the writes of clients.
+    Compact { revision: u64 },
     /// Records the seal (see `MoveState::is_sealed`) before the mover begins to install it on the source.
-    Prepare {
-        password: String,
-        creates_root: bool,
-    },
+    Prepare { password: String, creates_root: bool },
+    /// Begins a switch by entering the phase `Fencing`.
     Fence,
     /// Aborts a switch or a rollback.
     Abort,
     /// Makes this cluster the primary. `revision` is the source's last revision.
-    TakeOver {
-        revision: u64,
-    },
+    TakeOver { revision: u64 },
+    /// Records that the seal on the source is complete.
     Sealed,
-    Replicated {
-        revision: u64,
-    },
-    CloseRollback {
-        reason: String,
-    },
+    /// Records that the source has received all changes up to `revision`.
+    Replicated { revision: u64 },
+    /// Records that a rollback is no longer possible, and stops retaining history for the source.
+    CloseRollback { reason: String },
+    /// Begins a rollback by entering the phase `Returning`.
     Return,
     /// Makes the source the primary again. `revision` is the revision that the source has reached.
-    HandBack {
-        revision: u64,
-    },
+    HandBack { revision: u64 },
+    /// Records that the seal has been removed from the source.
     Unsealed,
-    Verified {
-        revision: u64,
-        failure: Option<String>,
-    },
+    /// Records the result of comparing both systems at `revision`.
+    Verified { revision: u64, failure: Option<String> },
     /// Clears the last verification if it succeeded.
     ClearVerification,
+    /// Ends the move, and leaves this cluster as an independent primary.
     Finish,
-    SetSampling {
-        sample_interval: u32,
-    },
-    /// Adds to the `Comparison`. Every node may send this.
+    /// Sets `MoveState::sample_interval`.
+    SetSampling { sample_interval: u32 },
+    /// Adds to the `Comparison`. Every node may send this command.
     Compared(Comparison),
 }
 
@@ -252,7 +232,7 @@ impl Kv {
     /// Returns the revision below which history may be freed. Disables rollback if the history retained for the source nearly
     /// fills the budget.
     pub(super) fn freeable_revision(&mut self) -> u64 {
-        let (compacted, next) = (self.store.compacted, self.move_state.replicated_revision + 1);
+        let (compacted, next) = (self.store.compact_revision, self.move_state.replicated_revision + 1);
         if !self.move_state.is_reverse_replicating() || next >= compacted {
             return compacted;
         }
@@ -277,11 +257,9 @@ impl Kv {
         let old_state = self.move_state.clone();
         let result = match MoveOp::decode(payload) {
             None => Err(Status::Malformed),
-            Some((owner, command)) => match command {
-                MoveOp::Claim | MoveOp::Compared(_) => self.execute_move(ctx, command, effects),
-                _ if owner == self.move_state.owner => self.execute_move(ctx, command, effects),
-                _ => Err(Status::Stale),
-            },
+            Some((_, command @ (MoveOp::Claim | MoveOp::Compared(_)))) => self.execute_move(ctx, command, effects),
+            Some((owner, command)) if owner == self.move_state.owner => self.execute_move(ctx, command, effects),
+            Some(_) => Err(Status::Stale),
         };
         if self.move_state != old_state {
             self.store_move_state();
@@ -303,31 +281,40 @@ impl Kv {
         match (self.move_state.phase, command) {
             (_, MoveOp::Claim) => self.move_state.owner += 1,
             (_, MoveOp::GetState) => {}
-            // Loading. A load discards all data, so it must not start on a cluster that has its own.
+            // Loading. A load discards all data, so it must not start on a cluster that has data of its own.
             (Phase::None, MoveOp::Start { .. }) if !is_unused => return Err(Status::Stale),
             (Phase::None | Loading | Following, MoveOp::Start { cluster_id }) if !self.move_state.is_sealed => {
-                let state = &mut self.move_state;
-                (state.phase, state.cluster_id, state.verification) = (Loading, cluster_id, None);
-                state.loads += 1;
+                self.move_state.phase = Loading;
+                self.move_state.cluster_id = cluster_id;
+                self.move_state.verification = None;
+                self.move_state.loads += 1;
                 self.force_watch_resync(effects);
             }
             (Loading, MoveOp::Clear) => return Ok(self.clear(effects)),
             (Loading, MoveOp::Load { changes }) => self.load(&changes, effects)?,
             (Loading, MoveOp::Loaded { revision, compacted }) => {
                 self.store.revision = self.store.revision.max(revision).max(compacted);
-                (self.store.compacted, self.is_freeing, self.move_state.phase) = (compacted, true, Following);
+                self.store.compact_revision = compacted;
+                self.is_freeing = true;
+                self.move_state.phase = Following;
             }
             // Following. Changes still arrive while fencing, up to the source's last revision.
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
                 self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
             }
             (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => self.copy_leases(&leases, ctx.ticks, effects),
-            (Loading | Following, MoveOp::SetAuth { users, secret }) => self.copy_users(users, secret, effects)?,
+            (Loading | Following, MoveOp::SetAuth { users, secret }) => {
+                effects.work = work::TURN_BUDGET;
+                self.auth.replace(users, secret)?;
+                self.store_auth();
+                self.force_watch_resync(effects);
+            }
             (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => self.compact(revision)?,
             // The switch: Following -> Fencing -> Leading. `Abort` returns to the phase before an unfinished switch or rollback.
             (Following, MoveOp::Prepare { password, creates_root }) if !self.move_state.is_sealed => {
-                let state = &mut self.move_state;
-                (state.is_sealed, state.password, state.created_root) = (true, password, creates_root);
+                self.move_state.is_sealed = true;
+                self.move_state.password = password;
+                self.move_state.created_root = creates_root;
             }
             (Following, MoveOp::Fence) => {
                 self.move_state.phase = Fencing;
@@ -337,16 +324,17 @@ impl Kv {
             (Returning, MoveOp::Abort) => self.take_over(Leading, ctx.ticks),
             (_, MoveOp::Abort) => {}
             (Fencing, MoveOp::TakeOver { revision }) if is_current(revision) => {
-                let state = &mut self.move_state;
-                (state.switch_revision, state.replicated_revision) = (revision, revision);
-                (state.close_reason, state.verification) = (None, None);
-                state.switches += 1;
+                self.move_state.switch_revision = revision;
+                self.move_state.replicated_revision = revision;
+                self.move_state.close_reason = None;
+                self.move_state.verification = None;
+                self.move_state.switches += 1;
                 self.take_over(Leading, ctx.ticks);
             }
             (Leading, MoveOp::Sealed) => self.move_state.is_sealed = true,
-            // Compacted history is kept until the source has received it, so this may allow freeing it.
+            // Compacted history is kept until the source has received it, so more history may now be freed.
             (Leading | Returning, MoveOp::Replicated { revision }) => {
-                self.is_freeing |= self.move_state.replicated_revision < self.store.compacted;
+                self.is_freeing |= self.move_state.replicated_revision < self.store.compact_revision;
                 self.move_state.replicated_revision = self.move_state.replicated_revision.max(revision);
             }
             (Leading | Returning, MoveOp::CloseRollback { reason }) => {
@@ -360,10 +348,13 @@ impl Kv {
             (Returning, MoveOp::HandBack { revision })
                 if is_current(revision) && self.move_state.is_reverse_replicating() =>
             {
-                (self.move_state.phase, self.move_state.verification, self.is_freeing) = (Following, None, true);
+                self.move_state.phase = Following;
+                self.move_state.verification = None;
+                self.is_freeing = true;
             }
             (Following, MoveOp::Unsealed) => {
-                (self.move_state.is_sealed, self.move_state.password) = (false, String::new())
+                self.move_state.is_sealed = false;
+                self.move_state.password.clear();
             }
             (Following | Fencing | Leading | Returning, MoveOp::Verified { revision, failure }) => {
                 self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });

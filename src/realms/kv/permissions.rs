@@ -28,29 +28,27 @@ impl UserPermissions {
     }
 
     pub fn new<'a>(is_root: bool, permissions: impl Iterator<Item = &'a Permission>) -> UserPermissions {
-        let mut merged = UserPermissions { is_root, ..UserPermissions::default() };
+        let mut result = UserPermissions { is_root, ..UserPermissions::default() };
         for permission in permissions {
             if permission.kind != 1 {
-                merge_range(&mut merged.read, permission);
+                merge_range(&mut result.read, permission);
             }
             if permission.kind != 0 {
-                merge_range(&mut merged.write, permission);
+                merge_range(&mut result.write, permission);
             }
         }
-        merged
+        result
     }
 }
 
 /// Inserts a range and merges it with those that overlap or adjoin it.
 fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
-    let (mut from, mut end) = (
-        permission.key.clone(),
-        match &permission.end[..] {
-            [] => Some([&permission.key[..], &[0]].concat()),
-            [0] => None,
-            end => Some(end.to_vec()),
-        },
-    );
+    let mut from = permission.key.clone();
+    let mut end = match &permission.end[..] {
+        [] => Some([&permission.key[..], &[0]].concat()),
+        [0] => None,
+        end => Some(end.to_vec()),
+    };
     ranges.retain(|(start, stop)| {
         let is_disjoint = stop.as_ref().is_some_and(|stop| *stop < from) || end.as_ref().is_some_and(|end| start > end);
         if !is_disjoint {
@@ -80,8 +78,8 @@ fn covers(ranges: &[KeyRange], key: &[u8], end: &[u8]) -> bool {
     }
 }
 
-fn require(allowed: bool) -> Result<(), Status> {
-    if allowed { Ok(()) } else { Err(Status::Denied) }
+fn require(is_allowed: bool) -> Result<(), Status> {
+    if is_allowed { Ok(()) } else { Err(Status::Denied) }
 }
 
 fn authorize_delete(permissions: &UserPermissions, delete: &ArchivedDelete) -> Result<(), Status> {
@@ -257,21 +255,21 @@ impl Kv {
 
     /// Whether the user may list the page of leases that follows `after`. That requires read permission for all keys of those
     /// leases.
-    fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visited: &mut usize) -> bool {
+    fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visit_count: &mut usize) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
-        ids.all(|lease| self.can_read_lease_keys(permissions, lease, visited))
+        ids.all(|lease| self.can_read_lease_keys(permissions, lease, visit_count))
     }
 
-    fn can_read_lease_keys(&self, permissions: &UserPermissions, lease: u64, visited: &mut usize) -> bool {
+    fn can_read_lease_keys(&self, permissions: &UserPermissions, lease: u64, visit_count: &mut usize) -> bool {
         let mut remaining = usize::MAX;
-        let allowed = self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining).is_ok();
-        *visited += usize::MAX - remaining;
-        allowed
+        let is_allowed = self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining).is_ok();
+        *visit_count += usize::MAX - remaining;
+        is_allowed
     }
 
-    /// Checks that `user` may run a query. Adds the number of records that the check reads to `visited`.
-    pub fn authorize_query(&self, user: u32, query: &[u8], visited: &mut usize) -> Result<(), Status> {
+    /// Checks that `user` may run a query. Adds the number of records that the check reads to `visit_count`.
+    pub fn authorize_query(&self, user: u32, query: &[u8], visit_count: &mut usize) -> Result<(), Status> {
         if self.move_state.phase == Phase::Loading && user != INTERNAL_USER {
             return Err(Status::Loading);
         }
@@ -280,7 +278,7 @@ impl Kv {
         }
         let permissions = self.auth.permissions(user)?;
         let query = ops::strip_view_prefix(query).unwrap_or(query);
-        let allowed = permissions.is_root
+        let is_allowed = permissions.is_root
             || match Query::open(query) {
                 None => false,
                 Some(ArchivedQuery::Range(range)) => covers(&permissions.read, &range.key, &range.end),
@@ -288,12 +286,14 @@ impl Kv {
                     history.key.is_empty() || covers(&permissions.read, &history.key, &history.end)
                 }
                 Some(ArchivedQuery::Lease { lease, keys, .. }) => {
-                    !keys || self.can_read_lease_keys(permissions, lease.to_native(), visited)
+                    !keys || self.can_read_lease_keys(permissions, lease.to_native(), visit_count)
                 }
-                Some(ArchivedQuery::Leases { after }) => self.can_list_leases(permissions, after.to_native(), visited),
+                Some(ArchivedQuery::Leases { after }) => {
+                    self.can_list_leases(permissions, after.to_native(), visit_count)
+                }
                 _ => true,
             };
-        require(allowed)
+        require(is_allowed)
     }
 }
 
@@ -314,11 +314,8 @@ mod tests {
         assert!(can_read("a", "", &ranges) && can_read("b", "d", &ranges) && can_read("a", "e", &ranges));
         assert!(!can_read("a", "f", &ranges) && !can_read("e", "", &ranges) && !can_read("a", "\0", &ranges));
         assert!(can_read("m", "\0", &ranges) && can_read("z", "zz", &ranges));
-        assert!(
-            can_read("x", "", &ranges[1..2])
-                && !can_read("x", "y", &ranges[1..2])
-                && !can_read("x", "\0", &ranges[1..2])
-        );
+        let single_key = &ranges[1..2];
+        assert!(can_read("x", "", single_key) && !can_read("x", "y", single_key) && !can_read("x", "\0", single_key));
         assert!(!can_read("a", "", &[]));
     }
 }

@@ -15,7 +15,7 @@ use super::{Kv, VISITS_PER_TURN};
 use crate::Progress;
 use crate::reply::Status;
 
-/// The records that all compares of a transaction may visit.
+/// The maximum number of records that all compares of a transaction may visit.
 const COMPARED_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
 
 #[derive(Default)]
@@ -56,8 +56,8 @@ impl Kv {
 
     /// The length of a key's value, for a put that keeps the value or the lease.
     pub(super) fn current_value_len(&self, key: &[u8]) -> Option<usize> {
-        let cached = self.plan_state.value_lengths.get(key).copied();
-        cached.unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
+        let cached_len = self.plan_state.value_lengths.get(key).copied();
+        cached_len.unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
     }
 
     fn load_value_lengths(&mut self, txn: &ArchivedTxn) -> Progress {
@@ -107,17 +107,13 @@ impl Kv {
                     if self.plan_node(txn, next.to_native() as usize, plan, compare_index)? == Progress::Pending {
                         return Ok(Progress::Pending);
                     }
+                    continue;
                 }
-                ArchivedStep::Put(put) => {
-                    self.check_put(&put.as_put_ref())?;
-                    plan.push(PlanItem::Step { node, is_then: succeeded, index });
-                }
-                ArchivedStep::Range(range) => {
-                    self.resolve_revision(range.revision.to_native())?;
-                    plan.push(PlanItem::Step { node, is_then: succeeded, index });
-                }
-                ArchivedStep::Delete(_) => plan.push(PlanItem::Step { node, is_then: succeeded, index }),
+                ArchivedStep::Put(put) => self.check_put(&put.as_put_ref())?,
+                ArchivedStep::Range(range) => _ = self.resolve_revision(range.revision.to_native())?,
+                ArchivedStep::Delete(_) => {}
             }
+            plan.push(PlanItem::Step { node, is_then: succeeded, index });
         }
         plan.push(PlanItem::EndTxn);
         Ok(Progress::Done)

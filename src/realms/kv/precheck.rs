@@ -49,10 +49,8 @@ impl Kv {
             }
             _ if payload.is_empty() => self.auth.permissions(user).map(drop),
             _ => {
-                let write = Write::open(payload).ok_or(Status::Malformed)?;
-                write
-                    .ops
-                    .iter()
+                let mut write_ops = Write::open(payload).ok_or(Status::Malformed)?.ops.iter();
+                write_ops
                     .try_for_each(|op| self.authorize(user, op, &mut LeaseChecks::default(), &mut budget).map(drop))
             }
         };

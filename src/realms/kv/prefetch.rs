@@ -22,32 +22,39 @@ const RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
 
 struct Prefetcher<'a> {
     kv: &'a Kv,
-    prefetcher: LeafPrefetcher<'a>,
+    leaves: LeafPrefetcher<'a>,
     /// The number of records that may still be prefetched for ranges.
     budget: usize,
     /// Whether only single keys have been requested so far.
     is_exact: bool,
 }
 
-impl Prefetcher<'_> {
+impl<'a> Prefetcher<'a> {
+    fn new(kv: &'a Kv, prefetch: &'a mut PrefetchSet) -> Prefetcher<'a> {
+        // With authentication the prefetch is never exact, because a permission check may read the keys of a lease.
+        let is_exact = !kv.auth.is_enabled();
+        Prefetcher { kv, leaves: kv.store.tables[KEYS].prefetcher(prefetch), budget: RECORDS_MAX, is_exact }
+    }
+
     fn add_key(&mut self, key: &[u8]) {
-        self.prefetcher.add_key(key);
+        self.leaves.add_key(key);
     }
 
     /// Takes up to `records` from the budget.
     fn take_budget(&mut self, records: usize) -> usize {
-        let granted = records.min(self.budget);
-        (self.budget, self.is_exact) = (self.budget - granted, false);
-        granted
+        let granted_records = records.min(self.budget);
+        self.budget -= granted_records;
+        self.is_exact = false;
+        granted_records
     }
 
     fn add_range(&mut self, (from, end): (&[u8], &[u8]), reverse: bool, records: usize) {
         if end.is_empty() {
             return self.add_key(from);
         }
-        let (range, granted) =
-            (ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse }, self.take_budget(records));
-        self.budget += granted.saturating_sub(self.prefetcher.add_range(range, granted));
+        let range = ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse };
+        let granted_records = self.take_budget(records);
+        self.budget += granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
         range.end.into_iter().chain([from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
     }
 
@@ -60,9 +67,9 @@ impl Prefetcher<'_> {
         let reverse = by_key && range.flags.to_native() & flag::DESCEND != 0;
         // The scan may visit more than `limit` records, because it skips keys that are deleted, filtered out or newer than its
         // revision.
-        let skipped = count_records(&self.kv.store.deleted, (&range.key, &range.end)) as usize;
+        let deleted_count = count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
         let is_limited = limit > 0 && by_key && !range.has_filters() && range.revision == 0;
-        let records = if is_limited { VISITS_PER_TURN.min(limit + 1 + skipped) } else { VISITS_PER_TURN };
+        let records = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
         self.add_range(remaining_range(&range.key, &range.end, reverse, next), reverse, records);
     }
 
@@ -97,7 +104,7 @@ impl Prefetcher<'_> {
 
     fn add_op(&mut self, user: u32, op: &ArchivedOp, next: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
-        if self.prefetcher.is_full() || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err() {
+        if self.leaves.is_full() || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err() {
             return;
         }
         match op {
@@ -120,7 +127,7 @@ impl Prefetcher<'_> {
     }
 
     /// Prefetches for the next turn of a write. While an earlier write is suspended, this may request too few leaves for a later
-    /// write. That is safe, because each write is prefetched again just before it runs.
+    /// write. Missing leaves are harmless, because each write is prefetched again just before it runs.
     fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
         let execution = self.kv.execution.as_ref();
         let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
@@ -157,29 +164,22 @@ impl Kv {
     }
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        // With authentication the prefetch is never exact, because a permission check may read the keys of a lease.
-        let mut prefetcher = Prefetcher {
-            kv: self,
-            prefetcher: self.store.tables[KEYS].prefetcher(prefetch),
-            budget: RECORDS_MAX,
-            is_exact: !self.auth.is_enabled(),
-        };
+        let mut prefetcher = Prefetcher::new(self, prefetch);
         let (payload, user) = (command.payload, command.envelope.principal);
         match command.envelope.kind {
             ops::WRITE => Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops)),
             ops::UPDATE => GuardedPut::parse(payload).into_iter().for_each(|update| prefetcher.add_key(update.put.key)),
-            ops::EXPIRE => payload
-                .first_chunk()
-                .into_iter()
-                .for_each(|lease| prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN)),
+            ops::EXPIRE => {
+                if let Some(lease) = payload.first_chunk() {
+                    prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN);
+                }
+            }
             ops::COMPACT_STEP => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
             MOVE => {
                 match MoveOp::decode(payload).map(|(_, command)| command) {
                     Some(MoveOp::Load { changes } | MoveOp::Follow { changes, .. }) => {
-                        follow::parse_changes(&changes)
-                            .iter()
-                            .flatten()
-                            .for_each(|change| prefetcher.add_key(change.record.key));
+                        let changes = follow::parse_changes(&changes).unwrap_or_default();
+                        changes.iter().for_each(|change| prefetcher.add_key(change.record.key));
                     }
                     Some(MoveOp::Clear) => prefetcher.add_range((&[0], &[0]), false, DELETES_PER_TURN),
                     _ => {}
@@ -189,17 +189,12 @@ impl Kv {
             _ => return prefetcher.is_exact,
         }
         prefetcher.add_compacted_keys(2); // Every write also frees some compacted history.
-        prefetcher.is_exact && !prefetcher.prefetcher.is_full()
+        prefetcher.is_exact && !prefetcher.leaves.is_full()
     }
 
     /// Adds the leaves that a query needs to `prefetch`. Returns true if the query reads a single key.
     pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
-        let mut prefetcher = Prefetcher {
-            kv: self,
-            prefetcher: self.store.tables[KEYS].prefetcher(prefetch),
-            budget: RECORDS_MAX,
-            is_exact: false,
-        };
+        let mut prefetcher = Prefetcher::new(self, prefetch);
         match Query::open(ops::strip_view_prefix(query).unwrap_or(query)) {
             Some(ArchivedQuery::Range(range)) => {
                 prefetcher.budget = self.visit_budget(range);
@@ -213,9 +208,8 @@ impl Kv {
             Some(ArchivedQuery::HistoryQuery(history)) if history.revision > 0 => {
                 let first = self.store.first_change_at(history.revision.to_native())
                     + u64::from(history.sub_revision.to_native());
-                let changes = self.store.changes(first).take(VISITS_PER_TURN).map(|(_, change)| change.key);
-                changes
-                    .filter(|key| ops::in_range(key, &history.key, &history.end))
+                let keys = self.store.changes(first).take(VISITS_PER_TURN).map(|(_, change)| change.key);
+                keys.filter(|key| ops::in_range(key, &history.key, &history.end))
                     .for_each(|key| prefetcher.add_key(key));
             }
             _ => {}

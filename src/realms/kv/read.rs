@@ -1,4 +1,4 @@
-//! Executes queries. Each visits a bounded number of records.
+//! Executes queries. Each query visits a bounded number of records.
 
 use std::ops::Bound;
 
@@ -38,14 +38,15 @@ pub fn continuation_key(key: &[u8], reverse: bool) -> Vec<u8> {
 }
 
 /// Builds a range reply: in one slice for a query, or in several within a transaction.
+#[derive(Default)]
 pub(super) struct RangeBuilder {
     /// The offset of the reply in the output.
     start: usize,
     /// No more records are added once the output has reached this length.
     pub len_limit: usize,
     count: u64,
-    records: u32,
-    more: bool,
+    record_count: u32,
+    has_more: bool,
     /// The part of the visit budget that is reserved for counting keys after the scan.
     reserved_visits: usize,
 }
@@ -54,14 +55,7 @@ impl RangeBuilder {
     pub fn begin(out: &mut Vec<u8>) -> RangeBuilder {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
-        RangeBuilder {
-            start,
-            len_limit: start + RESPONSE_BYTES_MAX,
-            count: 0,
-            records: 0,
-            more: false,
-            reserved_visits: 0,
-        }
+        RangeBuilder { start, len_limit: start + RESPONSE_BYTES_MAX, ..RangeBuilder::default() }
     }
 
     /// Adds one slice of the range, continuing at `from`. Returns the next continuation key, and whether the reply is full.
@@ -77,22 +71,22 @@ impl RangeBuilder {
         let flags = request.flags.to_native();
         let (limit, by_key) = (request.limit.to_native(), request.sort == ArchivedSort::Key);
         let reverse = by_key && flags & flag::DESCEND != 0;
-        let expected = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
+        let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
         let needs_count = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
         // `full_at_key` is the key at which the reply filled up. Starting at `count_from`, keys are only counted.
         let (mut full_at_key, mut count_from, reserved_visits) = (None, None, self.reserved_visits);
-        let per_record = |key: &[u8], version: Version<'_>| {
-            if !self.matches_filters(request, &version) {
+        let visit = |key: &[u8], version: Version<'_>| {
+            if !matches_filters(request, &version) {
                 self.count += 1;
                 return true;
             }
-            let is_over_limit = by_key && limit > 0 && self.records == limit;
+            let is_over_limit = by_key && limit > 0 && self.record_count == limit;
             if is_over_limit && !needs_count {
-                self.more = true;
+                self.has_more = true;
                 return false;
             }
             if (is_over_limit || flags & flag::COUNT_ONLY != 0) && !request.has_filters() {
-                self.more |= is_over_limit;
+                self.has_more |= is_over_limit;
                 count_from = Some(continuation_key(key, reverse));
                 return false;
             }
@@ -101,42 +95,32 @@ impl RangeBuilder {
                 return false;
             }
             self.count += 1;
-            self.more |= is_over_limit;
+            self.has_more |= is_over_limit;
             if !is_over_limit && flags & flag::COUNT_ONLY == 0 {
                 // Sorting by value needs the values. `sort` removes them afterwards.
                 let with_value = flags & flag::KEYS_ONLY == 0 || request.sort == ArchivedSort::Value;
                 version.write_record(key, with_value, 0, out);
-                self.records += 1;
-                if self.records == SAMPLE_RECORDS {
-                    let per_record = (out.len() - self.start) / SAMPLE_RECORDS as usize;
-                    out.reserve(
-                        (per_record * expected.saturating_sub(SAMPLE_RECORDS) as usize).min(RESPONSE_BYTES_MAX),
-                    );
+                self.record_count += 1;
+                if self.record_count == SAMPLE_RECORDS {
+                    let record_bytes = (out.len() - self.start) / SAMPLE_RECORDS as usize;
+                    let remaining_records = expected_records.saturating_sub(SAMPLE_RECORDS) as usize;
+                    out.reserve((record_bytes * remaining_records).min(RESPONSE_BYTES_MAX));
                 }
             }
             true
         };
         let range = remaining_range(request.key.as_slice(), request.end.as_slice(), reverse, from);
         *visits -= reserved_visits;
-        let mut next = store.scan_directed(range, reverse, revision, visits, per_record);
+        let mut next = store.scan_directed(range, reverse, revision, visits, visit);
         *visits += reserved_visits;
         if let Some(count_from) = count_from {
             let range = remaining_range(range.0, range.1, reverse, Some(&count_from));
-            let count_result = store.count(range, reverse, revision, visits);
-            self.count += count_result.0;
-            next = count_result.1;
+            let (count, resume_key) = store.count(range, reverse, revision, visits);
+            self.count += count;
+            next = resume_key;
         }
         let is_truncated = full_at_key.is_some();
         (full_at_key.or(next), is_truncated)
-    }
-
-    fn matches_filters(&self, request: &ArchivedRange, version: &Version<'_>) -> bool {
-        let (create, modified) = (version.create_revision(), version.mod_revision());
-        let is_within = |max: u64, n: u64| max == 0 || n <= max;
-        is_within(request.max_mod.to_native(), modified)
-            && is_within(request.max_create.to_native(), create)
-            && modified >= request.min_mod.to_native()
-            && create >= request.min_create.to_native()
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.
@@ -144,24 +128,20 @@ impl RangeBuilder {
         if request.sort != ArchivedSort::Key {
             self.sort(request, out);
         }
-        let flags = u16::from(self.more) * reply_flag::MORE + u16::from(next.is_some()) * reply_flag::PARTIAL;
+        let flags = u16::from(self.has_more) * reply_flag::MORE + u16::from(next.is_some()) * reply_flag::PARTIAL;
         let next = next.unwrap_or_default();
         out.extend_from_slice(&next);
         let body_offset = self.start + reply::HEADER_BYTES;
         out[body_offset..body_offset + 8].copy_from_slice(&self.count.to_le_bytes());
-        out[body_offset + 8..body_offset + 12].copy_from_slice(&self.records.to_le_bytes());
+        out[body_offset + 8..body_offset + 12].copy_from_slice(&self.record_count.to_le_bytes());
         out[body_offset + 12..body_offset + 16].copy_from_slice(&(next.len() as u32).to_le_bytes());
         reply::finish(out, self.start, Status::Ok, flags, revision);
     }
 
     fn sort(&mut self, request: &ArchivedRange, out: &mut Vec<u8>) {
         let flags = request.flags.to_native();
-        let unsorted = out.split_off(self.start + reply::HEADER_BYTES + 16);
-        let mut rest = &unsorted[..];
-        let mut records = Vec::with_capacity(self.records as usize);
-        while let Some(record) = Record::decode(&mut rest) {
-            records.push(record);
-        }
+        let unsorted_bytes = out.split_off(self.start + reply::HEADER_BYTES + 16);
+        let mut records: Vec<_> = Record::decode_all(&unsorted_bytes).collect();
         match request.sort {
             ArchivedSort::Key => {}
             ArchivedSort::Version => records.sort_by_key(|record| record.version),
@@ -175,26 +155,29 @@ impl RangeBuilder {
         let limit = request.limit.to_native() as usize;
         if limit > 0 && records.len() > limit {
             records.truncate(limit);
-            self.more = true;
+            self.has_more = true;
         }
-        self.records = records.len() as u32;
+        self.record_count = records.len() as u32;
         for record in records {
             record.write(flags & flag::KEYS_ONLY == 0, out);
         }
     }
 }
 
+fn matches_filters(request: &ArchivedRange, version: &Version<'_>) -> bool {
+    let is_within = |revision: u64, min: u64, max: u64| revision >= min && (max == 0 || revision <= max);
+    is_within(version.mod_revision(), request.min_mod.to_native(), request.max_mod.to_native())
+        && is_within(version.create_revision(), request.min_create.to_native(), request.max_create.to_native())
+}
+
 impl Kv {
     /// The revision that a query reads at.
     pub(super) fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
         match revision {
-            0 => Ok(self.store.revision),
             // etcd clients can send negative revisions. Feature level 1 treats them as future revisions.
-            r if self.level > 1 && r == u64::MAX && self.store.compacted == 0 => Ok(self.store.revision),
-            r if self.level > 1 && (r as i64) < 0 => Err(Status::Compacted),
-            r if r > self.store.revision => Err(Status::FutureRevision),
-            r if r < self.store.compacted => Err(Status::Compacted),
-            r => Ok(r),
+            u64::MAX if self.level > 1 && self.store.compact_revision == 0 => Ok(self.store.revision),
+            _ if self.level > 1 && (revision as i64) < 0 => Err(Status::Compacted),
+            _ => self.store.resolve_revision(revision),
         }
     }
 
@@ -206,17 +189,10 @@ impl Kv {
             Some(ArchivedQuery::Range(request)) => self.query_range(request, visits, out),
             Some(ArchivedQuery::HistoryQuery(request)) => self.query_history(request, visits, out),
             Some(ArchivedQuery::Lease { lease, keys, from }) => {
-                self.query_lease(lease.to_native(), *keys, from, visits, out);
-                Ok(())
+                return self.query_lease(lease.to_native(), *keys, from, visits, out);
             }
-            Some(ArchivedQuery::Leases { after }) => {
-                self.query_leases(after.to_native(), visits, out);
-                Ok(())
-            }
-            Some(ArchivedQuery::Totals) => {
-                self.query_totals(out);
-                Ok(())
-            }
+            Some(ArchivedQuery::Leases { after }) => return self.query_leases(after.to_native(), visits, out),
+            Some(ArchivedQuery::Totals) => return self.query_totals(out),
         };
         if let Err(status) = result {
             out.truncate(start);
@@ -245,7 +221,7 @@ impl Kv {
         let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
         self.watch_detail.set(self.watch_detail.get().max(detail));
         let start_revision = if start_revision == 0 { self.store.revision + 1 } else { start_revision };
-        if start_revision < self.store.compacted {
+        if start_revision < self.store.compact_revision {
             return Err(Status::Compacted);
         }
         if start_revision > self.store.revision + 1 {
@@ -254,9 +230,10 @@ impl Kv {
         let (from, end) = (request.key.as_slice(), request.end.as_slice());
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
+        // The current event group: its revision, its offset in `out` and its number of events.
         let mut group: Option<(u64, usize, u32)> = None;
         let mut next = (self.store.revision + 1, 0);
-        let mut partial = false;
+        let mut is_partial = false;
         let first_change = self.store.first_change_at(start_revision);
         for (number, change) in self.store.changes(first_change + u64::from(sub_revision)) {
             let revision = change.revision;
@@ -280,7 +257,7 @@ impl Kv {
                         (revision, if revision == start_revision { (number - first_change) as u32 } else { 0 })
                     }
                 };
-                partial = true;
+                is_partial = true;
                 break;
             }
             *visits -= 1;
@@ -297,7 +274,7 @@ impl Kv {
                 None => continue,
             }
             if with_previous
-                && revision > self.store.compacted
+                && revision > self.store.compact_revision
                 && let Some(previous) = change.previous()
                 && let Some(previous) = match previous.mod_revision() == revision {
                     true => self.store.get_at(change.key, revision - 1), // The key changed twice in this revision.
@@ -314,7 +291,7 @@ impl Kv {
         let body_offset = start + reply::HEADER_BYTES;
         out[body_offset..body_offset + 8].copy_from_slice(&next.0.to_le_bytes());
         out[body_offset + 8..body_offset + 12].copy_from_slice(&next.1.to_le_bytes());
-        reply::finish(out, start, Status::Ok, u16::from(partial) * reply_flag::PARTIAL, self.store.revision);
+        reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, self.store.revision);
         Ok(())
     }
 
@@ -332,13 +309,10 @@ impl Kv {
             // An unfinished command may be changing the lease's keys, so make the client retry.
             next = if from.is_empty() { vec![0] } else { from.to_vec() };
         } else if with_keys {
-            let start_key = super::lease::attachment_key(id, from);
-            let mut key = Vec::new();
-            for (stored, _) in self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key)) {
-                if !stored.starts_with(&id.to_be_bytes()) {
-                    break;
-                }
-                stored.copy_to(&mut key);
+            let (start_key, mut key) = (super::lease::attachment_key(id, from), Vec::new());
+            let attachments = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
+            for (stored_key, _) in attachments.take_while(|(stored_key, _)| stored_key.starts_with(&id.to_be_bytes())) {
+                stored_key.copy_to(&mut key);
                 if *visits == 0 || count > 0 && self.store.should_pause() {
                     next = key[8..].to_vec();
                     break;
@@ -362,10 +336,10 @@ impl Kv {
         let table = &self.store.tables[LEASES];
         let start = reply::begin(out);
         out.extend_from_slice(&table.len().to_le_bytes());
-        let mut partial = false;
+        let mut is_partial = false;
         for (key, _) in table.ascend(Bound::Excluded(&after.to_be_bytes())) {
             if *visits == 0 {
-                partial = true;
+                is_partial = true;
                 break;
             }
             *visits -= 1;
@@ -374,14 +348,14 @@ impl Kv {
             id.iter_mut().zip(head.iter().chain(tail)).for_each(|(dst, src)| *dst = *src);
             out.extend_from_slice(&u64::from_be_bytes(id).to_le_bytes());
         }
-        let flags = u16::from(partial) * reply_flag::PARTIAL;
+        let flags = u16::from(is_partial) * reply_flag::PARTIAL;
         reply::finish(out, start, Status::Ok, flags, self.store.revision);
     }
 
     fn query_totals(&self, out: &mut Vec<u8>) {
         let start = reply::begin(out);
         let leases = self.store.tables[LEASES].len();
-        let Store { compacted, live_keys, live_bytes, .. } = self.store;
+        let Store { compact_revision: compacted, live_keys, live_bytes, .. } = self.store;
         let (history, total_bytes) = (self.store.history_bytes(), self.store.bytes());
         let Maintenance { alarms, policy, downgrade } = &self.maintenance;
         let (quota, downgrade) = (policy.quota, *downgrade);
@@ -390,17 +364,16 @@ impl Kv {
         }
         write_alarms(out, alarms.iter());
         // Progress notifications use this revision, so it excludes an unfinished command, whose events are not sent yet.
-        let revision = self.execution.as_ref().map_or(self.store.revision, |exec| exec.start_revision);
+        let revision = self.execution.as_ref().map_or(self.store.revision, |execution| execution.start_revision);
         reply::finish(out, start, Status::Ok, 0, revision);
     }
 }
 
 /// Fills in the header of a revision's event group, or removes the group if it has no events.
 fn close_group(group: Option<(u64, usize, u32)>, out: &mut Vec<u8>) {
-    let Some((revision, offset, events)) = group else { return };
-    if events == 0 {
-        out.truncate(offset);
-        return;
+    match group {
+        Some((_, offset, 0)) => out.truncate(offset),
+        Some((revision, offset, events)) => super::write::close_group(revision, offset, events, out),
+        None => {}
     }
-    super::write::close_group(revision, offset, events, out);
 }

@@ -36,7 +36,7 @@ impl ReadView {
     }
 
     pub fn compacted(&self) -> u64 {
-        self.store.compacted
+        self.store.compact_revision
     }
 
     /// How many keys one slice of a scan should visit, up to `max`. The limit accounts for keys that must be read from disk.
@@ -98,14 +98,14 @@ impl ReadView {
         before_change: Option<u64>,
         mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool,
     ) {
-        let Store { revision, compacted, .. } = self.store;
+        let Store { revision, compact_revision, .. } = self.store;
         self.store.for_each_version(key, before_change, |change, version| {
             if version.mod_revision() > revision {
                 return true; // Skip the version of an unfinished command.
             }
             let should_continue =
                 visitor(change, version.mod_revision(), version.is_live().then(|| version.record(key)));
-            should_continue && version.mod_revision() > compacted
+            should_continue && version.mod_revision() > compact_revision
         });
     }
 
@@ -114,14 +114,9 @@ impl ReadView {
         Auth::rebuild(&self.store.tables[META])
     }
 
-    /// Checks that a revision is readable, and resolves 0 to the current one.
+    /// Checks that a revision is readable, and resolves 0 to the current revision.
     pub fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
-        match revision {
-            0 => Ok(self.store.revision),
-            r if r > self.store.revision => Err(Status::FutureRevision),
-            r if r < self.store.compacted => Err(Status::Compacted),
-            r => Ok(r),
-        }
+        self.store.resolve_revision(revision)
     }
 
     /// Counts the keys of a range at a revision, usually without a scan. Also returns a continuation key like `scan`.
@@ -130,7 +125,8 @@ impl ReadView {
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
             let (count, next) = self.with_store(|store| store.count(rest, reverse, params.revision, visits));
-            (total, from) = (total + count, next);
+            total += count;
+            from = next;
             if from.is_none() || *visits == 0 {
                 return (total, from);
             }
@@ -147,22 +143,22 @@ impl ReadView {
         mut visitor: impl FnMut(&Record<'_>, bool) -> bool,
     ) -> Option<Vec<u8>> {
         let visit = |key: &[u8], version: Version<'_>| {
-            let passes = params.matches_filters(version.mod_revision(), version.create_revision());
-            visitor(&version.record(key), passes)
+            let is_match = params.matches_filters(version.mod_revision(), version.create_revision());
+            visitor(&version.record(key), is_match)
         };
         let reverse = params.flags & flag::DESCEND != 0;
         self.with_store(|store| {
             let keys = &store.tables[KEYS];
-            let mut reserved = 0;
+            let mut reserved_visits = 0;
             if keys.evicted_count() > 0 && !end.is_empty() {
                 let range = ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
-                reserved =
+                reserved_visits =
                     keys.record_limit(range, keys.visit_limit(*visits)).map_or(0, |max| visits.saturating_sub(max));
-                *visits -= reserved;
+                *visits -= reserved_visits;
                 keys.cache_range(range, keys.visit_limit(*visits));
             }
             let next = store.scan_directed((key, end), reverse, params.revision, visits, visit);
-            *visits += reserved;
+            *visits += reserved_visits;
             next
         })
     }

@@ -8,9 +8,11 @@ use std::ops::Bound;
 
 use quorate_state::history::{ChangeKind, Entry};
 use quorate_state::table;
-use quorate_state::{History, Table, TableKey};
+use quorate_state::{History, Key, Table, TableKey};
 
+use super::limits::count_records;
 use super::ops::{KEY_MAX, RECORD_HEADER_BYTES, Record, in_range};
+use crate::reply::Status;
 
 /// The indexes of the realm's tables.
 pub const KEYS: usize = 0;
@@ -46,6 +48,7 @@ const COUNT_CHANGES_PER_VISIT: usize = 8;
 /// A revision that reads the newest version, including one that an unfinished command has written.
 pub const LATEST: u64 = u64::MAX;
 
+#[derive(Default)]
 pub struct Store {
     /// - `KEYS` maps a key to its change number (u64) and version (see `VERSION_HEADER_BYTES`). Version 0 is a deletion that is not compacted
     ///   yet.
@@ -56,11 +59,11 @@ pub struct Store {
     /// One entry for each `Change`, linked to the previous change of the same key.
     pub history: History,
     /// The set of keys whose record is a deletion. This derived index allows counting a range without a scan.
-    pub deleted: Table,
+    pub deleted_keys: Table,
     /// The revision of the last completed operation.
     pub revision: u64,
     /// The oldest readable revision.
-    pub compacted: u64,
+    pub compact_revision: u64,
     /// Changes below this number have been freed. `history` may release their memory later.
     pub freed_changes: u64,
     /// The number of keys that exist. `live_bytes` is the size of their records.
@@ -143,8 +146,8 @@ impl<'a> Version<'a> {
     }
 
     pub fn value(&self) -> &'a [u8] {
-        &self.0
-            [if self.has_sub_revision() { VERSION_HEADER_BYTES + SUB_REVISION_BYTES } else { VERSION_HEADER_BYTES }..]
+        let sub_revision_bytes = if self.has_sub_revision() { SUB_REVISION_BYTES } else { 0 };
+        &self.0[VERSION_HEADER_BYTES + sub_revision_bytes..]
     }
 
     pub fn is_live(&self) -> bool {
@@ -216,11 +219,9 @@ fn append_change(history: &mut History, revision: u64, key: &[u8], is_deletion: 
     header[..8].copy_from_slice(&revision.to_le_bytes());
     let length = key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 };
     header[8..].copy_from_slice(&length.to_le_bytes());
-    let (predecessor, bytes) = match previous.map(split_record) {
-        Some((change, version)) => (Some(change), version.0),
-        None => (None, &[][..]),
-    };
-    let kind = match previous.map(split_record) {
+    let previous = previous.map(split_record);
+    let (predecessor, bytes) = previous.map_or((None, &[][..]), |(change, version)| (Some(change), version.0));
+    let kind = match previous {
         _ if is_deletion => ChangeKind::Deleted,
         Some((_, version)) if version.is_live() => ChangeKind::Updated,
         _ => ChangeKind::Created,
@@ -230,26 +231,20 @@ fn append_change(history: &mut History, revision: u64, key: &[u8], is_deletion: 
 
 impl Store {
     pub fn new() -> Store {
-        Store {
-            tables: Default::default(),
-            history: History::default(),
-            deleted: Table::new(),
-            revision: 1,
-            compacted: 0,
-            freed_changes: 0,
-            live_keys: 0,
-            live_bytes: 0,
-            change_bytes: 0,
-            record_buf: Vec::new(),
-            copied_bytes: 0,
-            activity: Default::default(),
-        }
+        Store { revision: 1, ..Store::default() }
     }
 
     /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
         let (tables, history) = (self.tables.each_ref().map(Table::view), self.history.view());
-        Store { tables, history, deleted: self.deleted.view(), record_buf: Vec::new(), copied_bytes: 0, ..*self }
+        Store {
+            tables,
+            history,
+            deleted_keys: self.deleted_keys.view(),
+            record_buf: Vec::new(),
+            copied_bytes: 0,
+            ..*self
+        }
     }
 
     /// The bytes that compaction could free: tombstones and history entries.
@@ -257,10 +252,20 @@ impl Store {
         self.tables[KEYS].bytes() - self.live_bytes + self.change_bytes
     }
 
-    /// Bytes of all versions of all keys, and of leases.
+    /// The size of all versions of all keys, and of the leases.
     pub fn bytes(&self) -> u64 {
         let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].bytes());
         tables.iter().sum::<u64>() + self.change_bytes
+    }
+
+    /// Checks that a revision is readable, and resolves 0 to the current revision.
+    pub fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
+        match revision {
+            0 => Ok(self.revision),
+            _ if revision > self.revision => Err(Status::FutureRevision),
+            _ if revision < self.compact_revision => Err(Status::Compacted),
+            _ => Ok(revision),
+        }
     }
 
     /// The version of `key` at a revision, if the key existed then.
@@ -281,16 +286,12 @@ impl Store {
             .change_limit
             .get_or_insert_with(|| self.history.partition_point(|body| entry_revision(body) <= point.revision));
         let superseding_change = self.history.walk_back(change, limit, steps);
-        self.history.entry(superseding_change).and_then(|entry| Change::parse(entry).previous())
+        self.change(superseding_change)?.previous()
     }
 
-    /// Writes a new version of a key and returns the previous one. The caller must update `LEASE_KEYS`.
-    pub fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: u64) -> Option<PreviousRef> {
-        self.put_with_metadata(revision, key, value, lease, None)
-    }
-
-    /// Like `put`. For imports, `metadata` overrides the create revision and the version number.
-    pub fn put_with_metadata(
+    /// Writes a new version of a key and returns the previous version. The caller must update `LEASE_KEYS`. For imports,
+    /// `metadata` overrides the create revision and the version number.
+    pub fn put(
         &mut self,
         (revision, sub_revision): Revision,
         key: &[u8],
@@ -322,7 +323,7 @@ impl Store {
             entry_bytes = append_change(history, revision, key, false, old);
         });
         if was_deleted {
-            self.deleted.remove(key);
+            self.deleted_keys.remove(key);
         }
         self.change_bytes += entry_bytes;
         self.copied_bytes += entry_bytes as usize + self.record_buf.len();
@@ -348,13 +349,8 @@ impl Store {
         self.record_buf.extend_from_slice(&previous.change.to_le_bytes());
         self.record_buf.extend_from_slice(&version_header(revision, 0, 0, 0));
         self.tables[KEYS].put(table_key(key), &self.record_buf);
-        self.deleted.put(table_key(key), &[]);
+        self.deleted_keys.put(table_key(key), &[]);
         Some(previous)
-    }
-
-    /// The version in a record of `KEYS`.
-    pub fn parse_version<'a>(&self, record: &'a [u8]) -> Version<'a> {
-        split_record(record).1
     }
 
     /// The version that `put` wrote last.
@@ -364,7 +360,7 @@ impl Store {
 
     /// The version that a write replaced, unless it has been freed.
     pub fn previous_version(&self, previous: PreviousRef) -> Option<Version<'_>> {
-        self.history.entry(previous.change).and_then(|entry| Change::parse(entry).previous())
+        self.change(previous.change)?.previous()
     }
 
     /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest first, until it returns false.
@@ -396,6 +392,11 @@ impl Store {
         self.history.partition_point(|body| entry_revision(body) < revision)
     }
 
+    /// The change with this number, unless it has been freed.
+    pub fn change(&self, number: u64) -> Option<Change<'_>> {
+        self.history.entry(number).map(Change::parse)
+    }
+
     /// The changes from number `from` on, in order.
     pub fn changes(&self, from: u64) -> impl Iterator<Item = (u64, Change<'_>)> {
         self.history.iter_from(from).map(|entry| (entry.number, Change::parse(entry)))
@@ -404,7 +405,7 @@ impl Store {
     /// The version that a change wrote, which may be a deletion.
     pub fn version_written_by(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
         match self.history.successor(number) {
-            Some(next) => self.history.entry(next).map(|entry| Version(Change::parse(entry).previous)),
+            Some(next) => self.change(next).map(|next| Version(next.previous)),
             None => self.tables[KEYS].get(change.key).map(|record| split_record(record).1),
         }
     }
@@ -426,63 +427,47 @@ impl Store {
             }
             return None;
         }
-        let (mut key, initial_budget) = (Vec::new(), *visits);
-        let mut point = ReadPoint { revision, change_limit: None };
-        for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(from)) {
-            if end != [0] && stored_key.compare(end).is_ge() {
-                return None;
-            }
-            stored_key.copy_to(&mut key);
-            if self.should_yield(*visits, initial_budget) {
-                return Some(key);
-            }
-            let mut steps = 1;
-            let version = self.version_at(record, &mut point, &mut steps);
-            *visits = visits.saturating_sub(steps);
-            if version.is_some_and(|version| !visitor(&key, version)) {
-                return None;
-            }
-        }
-        None
+        let records = self.tables[KEYS].ascend(Bound::Included(from));
+        self.scan_records(
+            records.take_while(|(key, _)| end == [0] || key.compare(end).is_lt()),
+            revision,
+            visits,
+            visitor,
+        )
     }
 
-    /// Calls `scan_reverse` if `reverse` is set, and `scan` otherwise.
+    /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is the end of the remaining range.
     pub fn scan_directed(
         &self,
-        range: (&[u8], &[u8]),
+        (from, end): (&[u8], &[u8]),
         reverse: bool,
         revision: u64,
         visits: &mut usize,
         visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> ResumeKey {
-        match reverse {
-            true => self.scan_reverse(range, revision, visits, visitor),
-            false => self.scan(range, revision, visits, visitor),
+        if !reverse || end.is_empty() {
+            return self.scan((from, end), revision, visits, visitor);
         }
+        let records = self.tables[KEYS].descend(if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) });
+        let records = records.take_while(|(key, _)| key.compare(from).is_ge());
+        let mut key = self.scan_records(records, revision, visits, visitor)?;
+        key.push(0); // The end is exclusive, and this key is still unvisited.
+        Some(key)
     }
 
-    /// Like `scan`, in descending order. The returned key is the end of the remaining range.
-    fn scan_reverse(
-        &self,
-        range: (&[u8], &[u8]),
+    /// Visits the version of each record at `revision`. Returns the first unvisited key if the scan must yield.
+    fn scan_records<'a>(
+        &'a self,
+        records: impl Iterator<Item = (Key<'a>, &'a [u8])>,
         revision: u64,
         visits: &mut usize,
         mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> ResumeKey {
-        let (from, end) = range;
-        if end.is_empty() {
-            return self.scan(range, revision, visits, visitor);
-        }
         let (mut key, initial_budget) = (Vec::new(), *visits);
         let mut point = ReadPoint { revision, change_limit: None };
-        let upper_bound = if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) };
-        for (stored_key, record) in self.tables[KEYS].descend(upper_bound) {
-            if stored_key.compare(from).is_lt() {
-                return None;
-            }
+        for (stored_key, record) in records {
             stored_key.copy_to(&mut key);
             if self.should_yield(*visits, initial_budget) {
-                key.push(0); // The end is exclusive, and this key is still unvisited.
                 return Some(key);
             }
             let mut steps = 1;
@@ -514,12 +499,8 @@ impl Store {
         if end.is_empty() {
             return None;
         }
-        let count_in_range = |table: &Table| {
-            let end_rank = if end == [0] { table.len() } else { table.rank(end) };
-            end_rank.saturating_sub(table.rank(from))
-        };
-        let current = count_in_range(&self.tables[KEYS]) - count_in_range(&self.deleted);
-        let (mut created, mut deleted, mut steps) = (0, 0, 0);
+        let current = count_records(&self.tables[KEYS], (from, end)) - count_records(&self.deleted_keys, (from, end));
+        let (mut created_count, mut deleted_count, mut steps) = (0, 0, 0);
         for entry in self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1))) {
             let change = Change::parse(entry);
             steps += 1;
@@ -529,36 +510,31 @@ impl Store {
             if !in_range(change.key, from, end) {
                 continue;
             }
-            deleted += u64::from(change.is_deletion);
-            created += u64::from(!change.is_deletion && change.previous().is_none());
+            deleted_count += u64::from(change.is_deletion);
+            created_count += u64::from(!change.is_deletion && change.previous().is_none());
         }
         *visits = visits.saturating_sub(1 + steps / COUNT_CHANGES_PER_VISIT);
-        Some(current + deleted - created)
+        Some(current + deleted_count - created_count)
     }
 
-    /// Rebuilds `deleted` after the tables and the history have been loaded.
+    /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
     pub fn rebuild_deleted(&mut self) {
         if let Some(summaries) = self.tables[KEYS].take_summaries() {
-            self.deleted = summaries;
+            self.deleted_keys = summaries;
             return;
         }
-        let expected = self.tables[KEYS].len() - self.live_keys;
-        let mut deleted = Table::new();
+        let expected_count = self.tables[KEYS].len() - self.live_keys;
+        let mut deleted_keys = Table::new();
         for (number, change) in self.changes(self.freed_changes) {
-            if deleted.len() == expected {
+            if deleted_keys.len() == expected_count {
                 break;
             }
             let is_latest = |record: &[u8]| split_record(record).0 == number;
             if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
-                deleted.put(table_key(change.key), &[]);
+                deleted_keys.put(table_key(change.key), &[]);
             }
         }
-        self.deleted = deleted;
-    }
-
-    /// Whether the deleted and the live keys add up to the number of records in `KEYS`.
-    pub fn has_consistent_counts(&self) -> bool {
-        self.deleted.len() + self.live_keys == self.tables[KEYS].len()
+        self.deleted_keys = deleted_keys;
     }
 
     /// Frees the oldest changes below `below_revision`, and returns true if none remain. One call frees at most `deletions`
@@ -582,7 +558,7 @@ impl Store {
                 let is_latest = |record: &[u8]| split_record(record).0 == entry.number;
                 if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
                     self.tables[KEYS].remove(change.key);
-                    self.deleted.remove(change.key);
+                    self.deleted_keys.remove(change.key);
                 }
                 remaining = remaining.saturating_sub(if change.is_deletion { weight } else { 1 });
                 self.freed_changes += 1;

@@ -1,9 +1,7 @@
-//! Executes write operations. Each has one revision and may take several turns.
+//! Executes write operations. Each operation has one revision and may take several turns.
 //!
 //! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when the turn has visited its
 //! maximum number of records. Readers do not see partial results, because the store's revision advances only at the end.
-
-use std::ops::Bound;
 
 use quorate_base::work;
 use quorate_state::Command;
@@ -29,19 +27,18 @@ impl Kv {
             reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
             return Progress::Done;
         };
-        let suspended = self.execution.take();
-        let mut exec = suspended.unwrap_or_else(|| self.begin_execution());
+        let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
         let mut visits = VISITS_PER_TURN;
-        while let Some(op) = write.ops.get(exec.op_index) {
-            let started = !exec.plan.is_empty();
-            if !started && (visits == 0 || self.store.should_pause()) {
-                self.execution = Some(exec);
+        while let Some(op) = write.ops.get(execution.op_index) {
+            let has_started = !execution.plan.is_empty();
+            if !has_started && (visits == 0 || self.store.should_pause()) {
+                self.execution = Some(execution);
                 return Progress::Pending;
             }
-            let result = match started {
+            let result = match has_started {
                 true => Ok(Progress::Done),
-                false => match self.authorize(command.envelope.principal, op, &mut exec.leases, &mut visits) {
-                    Ok(Progress::Done) => self.start_op(ctx, op, &mut exec, &mut visits, effects),
+                false => match self.authorize(command.envelope.principal, op, &mut execution.leases, &mut visits) {
+                    Ok(Progress::Done) => self.start_op(ctx, op, &mut execution, &mut visits, effects),
                     other => other,
                 },
             };
@@ -50,20 +47,20 @@ impl Kv {
                 Err(status) => reply::write_status(&mut effects.reply, status, self.store.revision),
                 Ok(progress) => {
                     if progress == Progress::Pending
-                        || self.execute_plan(op, &mut exec, &mut visits, effects) == Progress::Pending
+                        || self.execute_plan(op, &mut execution, &mut visits, effects) == Progress::Pending
                     {
-                        self.execution = Some(exec);
+                        self.execution = Some(execution);
                         return Progress::Pending;
                     }
-                    self.commit(&mut exec, effects);
+                    self.commit(&mut execution, effects);
                 }
             }
-            let (next, start_revision) = (exec.op_index + 1, exec.start_revision);
-            exec = exec.reset(next, start_revision);
+            let (next, start_revision) = (execution.op_index + 1, execution.start_revision);
+            execution = execution.reset(next, start_revision);
             visits = visits.saturating_sub(4 + self.take_copy_cost());
         }
         effects.work = (VISITS_PER_TURN - visits).saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST;
-        self.spare_execution = exec;
+        self.spare_execution = execution;
         // Each write also frees some compacted history.
         self.free_history(2 * write.ops.len(), 1);
         Progress::Done
@@ -76,15 +73,12 @@ impl Kv {
 
     /// Deletes an expired lease and its keys.
     pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects) -> Progress {
-        let mut exec = match self.execution.take() {
-            Some(exec) => exec,
+        let mut execution = match self.execution.take() {
+            Some(execution) => execution,
             None if self.lease_ttl(lease).is_some() => {
                 self.store.activity.leases_expired += 1;
-                Execution {
-                    plan: vec![PlanItem::Revoke { lease }],
-                    start_revision: self.store.revision,
-                    ..Execution::default()
-                }
+                let plan = vec![PlanItem::Revoke { lease }];
+                Execution { plan, start_revision: self.store.revision, ..Execution::default() }
             }
             None => {
                 reply::write_status(&mut effects.reply, Status::LeaseNotFound, self.store.revision);
@@ -92,14 +86,14 @@ impl Kv {
             }
         };
         let mut visits = VISITS_PER_TURN;
-        while exec.plan_index < exec.plan.len() {
-            if self.revoke(lease, &mut exec, &mut visits, effects) == Progress::Pending {
-                self.execution = Some(exec);
+        while execution.plan_index < execution.plan.len() {
+            if self.revoke(lease, &mut execution, &mut visits, effects) == Progress::Pending {
+                self.execution = Some(execution);
                 return Progress::Pending;
             }
-            exec.plan_index += 1;
+            execution.plan_index += 1;
         }
-        self.commit(&mut exec, effects);
+        self.commit(&mut execution, effects);
         Progress::Done
     }
 
@@ -108,7 +102,7 @@ impl Kv {
         &mut self,
         ctx: &ApplyContext,
         op: &ArchivedOp,
-        exec: &mut Execution,
+        execution: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
@@ -119,21 +113,20 @@ impl Kv {
         match op {
             ArchivedOp::Put(put) => {
                 self.check_put(&put.as_put_ref())?;
-                self.put(&put.as_put_ref(), exec, effects);
+                self.put(&put.as_put_ref(), execution, effects);
             }
-            ArchivedOp::Delete(_) => exec.plan.push(PlanItem::Delete),
-            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, &mut exec.plan, visits),
+            ArchivedOp::Delete(_) => execution.plan.push(PlanItem::Delete),
+            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, &mut execution.plan, visits),
             ArchivedOp::Grant(grant) => {
-                let granted = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
+                let (lease, ttl_s) = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
                 let start = reply::begin(&mut effects.reply);
-                effects.reply.extend_from_slice(&granted.0.to_le_bytes());
-                effects.reply.extend_from_slice(&granted.1.to_le_bytes());
+                effects.reply.extend_from_slice([lease, ttl_s].map(u64::to_le_bytes).as_flattened());
                 reply::finish(&mut effects.reply, start, Status::Ok, 0, self.store.revision);
             }
             ArchivedOp::Revoke { lease } => {
                 let lease = lease.to_native();
                 self.lease_ttl(lease).ok_or(Status::LeaseNotFound)?;
-                exec.plan.push(PlanItem::Revoke { lease });
+                execution.plan.push(PlanItem::Revoke { lease });
             }
             ArchivedOp::Compact { revision } => {
                 self.compact(revision.to_native())?;
@@ -157,38 +150,38 @@ impl Kv {
     fn execute_plan(
         &mut self,
         op: &ArchivedOp,
-        exec: &mut Execution,
+        execution: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
-        while let Some(item) = exec.plan.get(exec.plan_index) {
+        while let Some(item) = execution.plan.get(execution.plan_index) {
             if *visits == 0 || self.store.should_pause() {
                 return Progress::Pending;
             }
             let progress = match (item, op) {
                 (PlanItem::BeginTxn { succeeded }, _) => {
-                    exec.open_replies.push((reply::begin(&mut effects.reply), *succeeded));
+                    execution.open_replies.push((reply::begin(&mut effects.reply), *succeeded));
                     Progress::Done
                 }
                 (PlanItem::EndTxn, _) => {
-                    if let Some((start, succeeded)) = exec.open_replies.pop() {
+                    if let Some((start, succeeded)) = execution.open_replies.pop() {
                         let flags = u16::from(succeeded) * reply_flag::SUCCEEDED;
-                        reply::finish(&mut effects.reply, start, Status::Ok, flags, self.pending_revision(exec));
+                        reply::finish(&mut effects.reply, start, Status::Ok, flags, self.pending_revision(execution));
                     }
                     Progress::Done
                 }
-                (PlanItem::Delete, ArchivedOp::Delete(delete)) => self.delete(delete, exec, visits, effects),
-                (PlanItem::Revoke { lease }, _) => self.revoke(*lease, exec, visits, effects),
+                (PlanItem::Delete, ArchivedOp::Delete(delete)) => self.delete(delete, execution, visits, effects),
+                (PlanItem::Revoke { lease }, _) => self.revoke(*lease, execution, visits, effects),
                 (PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
                     let node = &txn.nodes[*node];
                     match &(if *is_then { &node.then } else { &node.otherwise })[*index] {
                         ArchivedStep::Put(put) => {
-                            self.put(&put.as_put_ref(), exec, effects);
+                            self.put(&put.as_put_ref(), execution, effects);
                             *visits = visits.saturating_sub(4 + self.take_copy_cost());
                             Progress::Done
                         }
-                        ArchivedStep::Delete(delete) => self.delete(delete, exec, visits, effects),
-                        ArchivedStep::Range(range) => self.range_step(range, exec, visits, effects),
+                        ArchivedStep::Delete(delete) => self.delete(delete, execution, visits, effects),
+                        ArchivedStep::Range(range) => self.range_step(range, execution, visits, effects),
                         ArchivedStep::Node(_) => Progress::Done, // A nested node has its own plan items.
                     }
                 }
@@ -197,7 +190,7 @@ impl Kv {
             if progress == Progress::Pending {
                 return Progress::Pending;
             }
-            exec.plan_index += 1;
+            execution.plan_index += 1;
         }
         Progress::Done
     }
@@ -207,25 +200,26 @@ impl Kv {
         std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
     }
 
-    /// The revision as the current command sees it.
-    fn pending_revision(&self, exec: &Execution) -> u64 {
-        self.store.revision + u64::from(exec.sub_revision > 0)
+    /// The revision as the current command sees it: the next revision once the command has changed a key.
+    fn pending_revision(&self, execution: &Execution) -> u64 {
+        self.store.revision + u64::from(execution.sub_revision > 0)
     }
 
     /// Publishes a finished operation by advancing the store's revision.
-    pub(super) fn commit(&mut self, exec: &mut Execution, effects: &mut Effects) {
-        if exec.sub_revision == 0 {
+    pub(super) fn commit(&mut self, execution: &mut Execution, effects: &mut Effects) {
+        if execution.sub_revision == 0 {
             return;
         }
         self.store.revision += 1;
         // A watch that started during this operation needs more detail than was recorded, so make watchers read the history
         // instead.
-        if exec.detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
-            (_, exec.events_omitted) = (begin_group(exec, effects), true);
+        if execution.detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
+            begin_group(execution, effects);
+            execution.has_omitted_events = true;
         }
-        if let Some(start) = exec.group_offset.take() {
-            let mut events = exec.sub_revision;
-            if exec.events_omitted {
+        if let Some(start) = execution.group_offset.take() {
+            let mut events = execution.sub_revision;
+            if execution.has_omitted_events {
                 effects.changes.truncate(start + 16);
                 events = EVENTS_OMITTED;
             }
@@ -233,13 +227,13 @@ impl Kv {
         }
     }
 
-    pub(super) fn put(&mut self, put: &PutRef<'_>, exec: &mut Execution, effects: &mut Effects) {
+    pub(super) fn put(&mut self, put: &PutRef<'_>, execution: &mut Execution, effects: &mut Effects) {
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
         // Feature level 1 does not store sub-revisions.
-        let position = (revision, if self.level > 1 { exec.sub_revision } else { 0 });
+        let position = (revision, if self.level > 1 { execution.sub_revision } else { 0 });
         let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
-            self.store.put(position, key, value, lease)
+            self.store.put(position, key, value, lease, None)
         } else {
             let current = self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
             let (old_value, old_lease) = current.unwrap_or_default();
@@ -247,25 +241,20 @@ impl Kv {
                 lease = old_lease;
             }
             let value = if flags & flag::KEEP_VALUE != 0 { &old_value } else { value };
-            self.store.put(position, key, value, lease)
+            self.store.put(position, key, value, lease, None)
         };
         self.attach(key, previous.map_or(0, |previous| previous.lease), lease);
-        exec.sub_revision += 1;
+        execution.sub_revision += 1;
         if effects.needs_reply() {
             let start = reply::begin(&mut effects.reply);
             let is_truncated = flags & flag::PREV_KV != 0 && start >= REPLY_BYTES_MAX;
             if flags & flag::PREV_KV != 0 && !is_truncated {
                 self.write_previous(key, previous, 0, &mut effects.reply);
             }
-            reply::finish(
-                &mut effects.reply,
-                start,
-                Status::Ok,
-                u16::from(is_truncated) * reply_flag::PARTIAL,
-                revision,
-            );
+            let reply_flags = u16::from(is_truncated) * reply_flag::PARTIAL;
+            reply::finish(&mut effects.reply, start, Status::Ok, reply_flags, revision);
         }
-        if self.should_emit_event(exec, effects) {
+        if self.should_emit_event(execution, effects) {
             self.store.last_written().write_record(key, true, 0, &mut effects.changes);
             if self.watch_detail.get() == WatchDetail::WithPrevious {
                 self.write_previous(key, previous, PREV_KV, &mut effects.changes);
@@ -277,10 +266,10 @@ impl Kv {
     /// twice in it.
     fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
         let revision = self.store.revision;
-        let replaced = previous.and_then(|previous| self.store.previous_version(previous));
-        let old = match replaced {
+        let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
+        let old = match replaced_version {
             Some(old) if flags == PREV_KV && old.mod_revision() > revision => self.store.get_at(key, revision),
-            replaced => replaced,
+            replaced_version => replaced_version,
         };
         if let Some(old) = old {
             old.write_record(key, true, flags, out);
@@ -288,33 +277,39 @@ impl Kv {
     }
 
     /// Whether the caller should append an event to `effects.changes`. Starts the event group if necessary.
-    fn should_emit_event(&self, exec: &mut Execution, effects: &mut Effects) -> bool {
+    fn should_emit_event(&self, execution: &mut Execution, effects: &mut Effects) -> bool {
         let detail = self.watch_detail.get();
-        let is_same = *exec.detail.get_or_insert(detail) == detail;
-        if detail == WatchDetail::Off || exec.events_omitted || !is_same {
+        let is_same = *execution.detail.get_or_insert(detail) == detail;
+        if detail == WatchDetail::Off || execution.has_omitted_events || !is_same {
             return false;
         }
-        let start = begin_group(exec, effects);
-        exec.events_omitted = effects.changes.len() - start > GROUP_BYTES;
-        !exec.events_omitted
+        let start = begin_group(execution, effects);
+        execution.has_omitted_events = effects.changes.len() - start > GROUP_BYTES;
+        !execution.has_omitted_events
     }
 
     /// Deletes a key if it exists.
-    pub(super) fn delete_key(&mut self, key: &[u8], with_previous: bool, exec: &mut Execution, effects: &mut Effects) {
+    pub(super) fn delete_key(
+        &mut self,
+        key: &[u8],
+        with_previous: bool,
+        execution: &mut Execution,
+        effects: &mut Effects,
+    ) {
         let revision = self.store.revision + 1;
         let Some(previous) = self.store.delete(revision, key) else { return };
         self.attach(key, previous.lease, 0);
-        exec.sub_revision += 1;
-        if let Some(scan) = &mut exec.scan {
-            scan.deleted += 1;
+        execution.sub_revision += 1;
+        if let Some(scan) = &mut execution.scan {
+            scan.deleted_count += 1;
             if with_previous && effects.needs_reply() {
-                scan.partial |= effects.reply.len() >= REPLY_BYTES_MAX;
-                if !scan.partial {
+                scan.is_truncated |= effects.reply.len() >= REPLY_BYTES_MAX;
+                if !scan.is_truncated {
                     self.write_previous(key, Some(previous), 0, &mut effects.reply);
                 }
             }
         }
-        if self.should_emit_event(exec, effects) {
+        if self.should_emit_event(execution, effects) {
             write_deletion(key, revision, &mut effects.changes);
             if self.watch_detail.get() == WatchDetail::WithPrevious {
                 self.write_previous(key, Some(previous), PREV_KV, &mut effects.changes);
@@ -322,40 +317,38 @@ impl Kv {
         }
     }
 
-    fn begin_deletion(exec: &mut Execution, effects: &mut Effects) {
-        if exec.scan.is_none() {
-            let start = reply::begin(&mut effects.reply);
+    fn begin_deletion(execution: &mut Execution, effects: &mut Effects) {
+        if execution.scan.is_none() {
+            execution.scan = Some(ScanState { reply_offset: reply::begin(&mut effects.reply), ..ScanState::default() });
             effects.reply.extend_from_slice(&[0; 8]);
-            exec.scan =
-                Some(ScanState { reply_offset: start, deleted: 0, partial: false, builder: None, next_key: None });
         }
     }
 
-    fn finish_deletion(&mut self, exec: &mut Execution, effects: &mut Effects) {
-        if let Some(scan) = exec.scan.take() {
+    fn finish_deletion(&mut self, execution: &mut Execution, effects: &mut Effects) {
+        if let Some(scan) = execution.scan.take() {
             let body_offset = scan.reply_offset + reply::HEADER_BYTES;
-            effects.reply[body_offset..body_offset + 8].copy_from_slice(&scan.deleted.to_le_bytes());
-            let flags = u16::from(scan.partial) * reply_flag::PARTIAL;
-            reply::finish(&mut effects.reply, scan.reply_offset, Status::Ok, flags, self.pending_revision(exec));
+            effects.reply[body_offset..body_offset + 8].copy_from_slice(&scan.deleted_count.to_le_bytes());
+            let flags = u16::from(scan.is_truncated) * reply_flag::PARTIAL;
+            reply::finish(&mut effects.reply, scan.reply_offset, Status::Ok, flags, self.pending_revision(execution));
         }
     }
 
     fn delete(
         &mut self,
         delete: &ArchivedDelete,
-        exec: &mut Execution,
+        execution: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
-        Kv::begin_deletion(exec, effects);
+        Kv::begin_deletion(execution, effects);
         let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
-        let from = exec.scan.as_mut().and_then(|scan| scan.next_key.take());
+        let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();
         let (mut stop_key, mut bytes) = (None, 0);
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         if from.is_none() && !delete.end.is_empty() && self.is_all_deleted(range) {
             *visits = visits.saturating_sub(4);
-            self.finish_deletion(exec, effects);
+            self.finish_deletion(execution, effects);
             return Progress::Done;
         }
         // Collect the keys first, because the table cannot change during a scan.
@@ -372,40 +365,34 @@ impl Kv {
         while copy_cost < VISITS_PER_TURN
             && let Some(key) = rest.next()
         {
-            self.delete_key(key, with_previous, exec, effects);
+            self.delete_key(key, with_previous, execution, effects);
             copy_cost += self.take_copy_cost();
         }
         // Continue at the first key that was not deleted. The deletions, the collection or the scan may have stopped first.
         let next = rest.next().cloned().or(stop_key).or(next);
         if next.is_some() {
-            if let Some(scan) = &mut exec.scan {
+            if let Some(scan) = &mut execution.scan {
                 scan.next_key = next;
             }
             *visits = 0;
             return Progress::Pending;
         }
         *visits = visits.saturating_sub(keys.len());
-        self.finish_deletion(exec, effects);
+        self.finish_deletion(execution, effects);
         Progress::Done
     }
 
-    fn revoke(&mut self, lease: u64, exec: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
-        Kv::begin_deletion(exec, effects);
+    fn revoke(&mut self, lease: u64, execution: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
+        Kv::begin_deletion(execution, effects);
         let start = lease.to_be_bytes();
-        let mut keys = Vec::new();
         // Deleting a key detaches it, so each turn can start at the lease's first key.
-        for (stored, _) in self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start)) {
-            if !stored.starts_with(&start) || keys.len() == DELETES_PER_TURN {
-                break;
-            }
-            keys.push(stored.to_vec());
-        }
-        let mut copy_cost = 0;
-        let mut rest = keys.iter();
+        let attachments = self.store.tables[LEASE_KEYS].scan_prefix(&start).take(DELETES_PER_TURN);
+        let keys: Vec<_> = attachments.map(|(key, _)| key.to_vec()).collect();
+        let (mut copy_cost, mut rest) = (0, keys.iter());
         while copy_cost < VISITS_PER_TURN
             && let Some(key) = rest.next()
         {
-            self.delete_key(&key[8..], false, exec, effects);
+            self.delete_key(&key[8..], false, execution, effects);
             copy_cost += self.take_copy_cost();
         }
         if keys.len() == DELETES_PER_TURN || rest.next().is_some() {
@@ -413,14 +400,14 @@ impl Kv {
             return Progress::Pending;
         }
         self.remove_lease(lease);
-        self.finish_deletion(exec, effects);
+        self.finish_deletion(execution, effects);
         Progress::Done
     }
 
     fn range_step(
         &mut self,
         range: &super::ops::ArchivedRange,
-        exec: &mut Execution,
+        execution: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
@@ -428,36 +415,28 @@ impl Kv {
             *visits = visits.saturating_sub(1);
             return Progress::Done;
         }
-        if exec.scan.is_none() && !range.end.is_empty() && self.level >= crate::level::LIMITS_LEVEL {
-            if exec.scanned_records >= SCANNED_MAX {
+        if execution.scan.is_none() && !range.end.is_empty() && self.level >= crate::level::LIMITS_LEVEL {
+            if execution.scanned_records >= SCANNED_MAX {
                 let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
                 let next = if reverse { range.end.to_vec() } else { range.key.to_vec() };
-                RangeBuilder::begin(&mut effects.reply).finish(
-                    range,
-                    Some(next),
-                    self.pending_revision(exec),
-                    &mut effects.reply,
-                );
+                let builder = RangeBuilder::begin(&mut effects.reply);
+                builder.finish(range, Some(next), self.pending_revision(execution), &mut effects.reply);
                 return Progress::Done;
             }
-            exec.scanned_records += self.scan_cost(range);
+            execution.scanned_records += self.scan_cost(range);
         }
         let length = effects.reply.len();
         let revision = match range.revision.to_native() {
             0 => LATEST,
             revision => revision,
         };
-        let mut scan = exec.scan.take().unwrap_or_else(|| {
-            let start = effects.reply.len();
-            let builder = Some(RangeBuilder::begin(&mut effects.reply));
-            ScanState { reply_offset: start, deleted: 0, partial: false, builder, next_key: None }
-        });
+        let mut scan = execution.scan.take().unwrap_or_default();
         let from = scan.next_key.take();
-        let Some(builder) = &mut scan.builder else { unreachable!("a range's sweep gathers") };
+        let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(&mut effects.reply));
         // Older feature levels must keep their original limit, or replicas could diverge. Sorting can shrink a truncated reply
         // enough that it is stored as an exactly-once result, which is replicated state.
         builder.len_limit = match self.level >= crate::level::LIMITS_LEVEL {
-            true => REPLY_BYTES_MAX.saturating_sub(exec.dropped_bytes),
+            true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };
         let (next, is_full) =
@@ -465,21 +444,21 @@ impl Kv {
         *visits = visits.saturating_sub((effects.reply.len() - length) / BYTES_PER_VISIT);
         if next.is_some() && !is_full {
             scan.next_key = next;
-            exec.scan = Some(scan);
+            execution.scan = Some(scan);
             return Progress::Pending;
         }
         if let Some(builder) = scan.builder {
             let unsorted_len = effects.reply.len();
-            builder.finish(range, next, self.pending_revision(exec), &mut effects.reply);
-            exec.dropped_bytes += unsorted_len.saturating_sub(effects.reply.len());
+            builder.finish(range, next, self.pending_revision(execution), &mut effects.reply);
+            execution.dropped_bytes += unsorted_len.saturating_sub(effects.reply.len());
         }
         Progress::Done
     }
 }
 
 /// Starts this revision's event group if necessary, and returns its offset.
-pub(super) fn begin_group(exec: &mut Execution, effects: &mut Effects) -> usize {
-    *exec.group_offset.get_or_insert_with(|| {
+pub(super) fn begin_group(execution: &mut Execution, effects: &mut Effects) -> usize {
+    *execution.group_offset.get_or_insert_with(|| {
         let start = effects.changes.len();
         effects.changes.extend_from_slice(&[0; 16]);
         start

@@ -85,12 +85,10 @@ impl Machine {
 
 impl StateParts for Machine {
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
-        let realms = self.realms().into_iter();
-        realms
-            .flat_map(|(id, realm)| {
-                (0..realm.tables().len()).map(move |index| ([id as u8, index as u8], realm.summary_fn(index)))
-            })
-            .collect()
+        let tables = self.realms().into_iter().flat_map(|(id, realm)| {
+            (0..realm.tables().len()).map(move |index| ([id as u8, index as u8], realm.summary_fn(index)))
+        });
+        tables.collect()
     }
 
     fn table(&mut self, [realm, index]: PartId) -> &mut Table {
@@ -98,10 +96,8 @@ impl StateParts for Machine {
     }
 
     fn histories(&self) -> Vec<(PartId, &History)> {
-        self.realms()
-            .into_iter()
-            .filter_map(|(id, realm)| Some(([id as u8, HISTORY_TABLE], realm.history()?)))
-            .collect()
+        let realms = self.realms().into_iter();
+        realms.filter_map(|(id, realm)| Some(([id as u8, HISTORY_TABLE], realm.history()?))).collect()
     }
 
     fn is_busy(&self) -> bool {

@@ -5,7 +5,8 @@ use super::*;
 use crate::core::{self, OpenSession};
 use crate::kv::ops::{self, Op, Put, Query, Range, RangeResult};
 use crate::register;
-use crate::reply::{Reply, Status};
+use crate::reply::Status;
+use crate::tests::decode_reply;
 
 fn envelope(realm: RealmId, kind: u8) -> Envelope {
     Envelope { realm: realm as u8, kind, ..Envelope::default() }
@@ -14,8 +15,8 @@ fn envelope(realm: RealmId, kind: u8) -> Envelope {
 /// Applies one command and returns its reply.
 fn apply(machine: &mut Machine, envelope: Envelope, payload: &[u8]) -> Result<(ApplyResult, Vec<u8>), HaltError> {
     let mut effects = Effects::new(true);
-    let applied = machine.apply(&ApplyContext::default(), &Command { envelope, payload }, true, &mut effects)?;
-    Ok((applied, effects.reply))
+    let result = machine.apply(&ApplyContext::default(), &Command { envelope, payload }, true, &mut effects)?;
+    Ok((result, effects.reply))
 }
 
 fn write(machine: &mut Machine, envelope: Envelope, value: u64) -> (ApplyResult, Vec<u8>) {
@@ -23,30 +24,21 @@ fn write(machine: &mut Machine, envelope: Envelope, value: u64) -> (ApplyResult,
     apply(machine, envelope, &Op::Put(put).encode()).unwrap()
 }
 
-fn revision(reply: &[u8]) -> u64 {
-    Reply::decode(&mut &reply[..]).unwrap().revision
-}
-
 /// Reads the test key. Returns its value and the store's revision.
 fn value(machine: &Machine) -> (u64, u64) {
     let mut response = Vec::new();
     let query = Query::Range(Range { key: b"key".into(), ..Range::default() });
     machine.read(RealmId::Kv as u8, &query.encode(), &mut response);
-    let reply = Reply::decode(&mut &response[..]).unwrap();
+    let reply = decode_reply(&response);
     let mut bytes = RangeResult::parse(reply.body).unwrap().bytes;
     let record = ops::Record::decode(&mut bytes).unwrap();
     (u64::from_le_bytes(record.value.try_into().unwrap()), reply.revision)
 }
 
-fn status(reply: &[u8]) -> Status {
-    Reply::decode(&mut &reply[..]).unwrap().status
-}
-
 fn open_session(machine: &mut Machine, window: u16) -> u64 {
     let payload = OpenSession { window, ttl_ms: 10_000 }.encode();
     let (_, reply) = apply(machine, envelope(RealmId::Core, core::OPEN_SESSION), &payload).unwrap();
-    let body = Reply::decode(&mut &reply[..]).unwrap().body;
-    u64::from_le_bytes(body[..8].try_into().unwrap())
+    u64::from_le_bytes(decode_reply(&reply).body[..8].try_into().unwrap())
 }
 
 /// Saves a snapshot of the machine and loads it into a new one.
@@ -60,36 +52,34 @@ fn reload(machine: &mut Machine) -> Machine {
             EncodeStep::End => break,
         }
     }
-    let mut loaded = Machine::new();
-    loaded.install(loader.finish().unwrap()).unwrap();
-    assert_eq!(loaded.digest(), digest);
-    loaded
+    let mut loaded_machine = Machine::new();
+    loaded_machine.install(loader.finish().unwrap()).unwrap();
+    assert_eq!(loaded_machine.digest(), digest);
+    loaded_machine
 }
 
 #[test]
 fn an_unknown_command_halts_the_machine() {
     let mut machine = Machine::new();
     let feature = Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
-    assert_eq!(
-        apply(&mut machine, feature, &[]),
-        Err(HaltError::UnsupportedLevel { needed: FEATURE_LEVEL + 1, max_level: FEATURE_LEVEL })
-    );
+    let error = HaltError::UnsupportedLevel { needed: FEATURE_LEVEL + 1, max_level: FEATURE_LEVEL };
+    assert_eq!(apply(&mut machine, feature, &[]), Err(error));
     for (realm, kind) in [(RealmId::Register as u8, 99), (9, 1), (RealmId::Catalog as u8, 99)] {
-        let unknown = Envelope { realm, kind, ..Envelope::default() };
-        assert_eq!(apply(&mut machine, unknown, &[]), Err(HaltError::UnknownCommand { realm, kind }));
+        let unknown_envelope = Envelope { realm, kind, ..Envelope::default() };
+        assert_eq!(apply(&mut machine, unknown_envelope, &[]), Err(HaltError::UnknownCommand { realm, kind }));
     }
+}
+
+fn write_from_origin(machine: &mut Machine, boot: u64, sequence: u64) -> ApplyResult {
+    let origin = Origin::new(NodeId(1), 0, BootCount(boot));
+    write(machine, Envelope { origin, sequence, ..envelope(RealmId::Kv, ops::WRITE) }, 5).0
 }
 
 #[test]
 fn commands_of_an_origin_apply_in_sequence() {
     let mut machine = Machine::new();
-    let envelope_for = |boot, sequence| Envelope {
-        origin: Origin::new(NodeId(1), 0, BootCount(boot)),
-        sequence,
-        ..envelope(RealmId::Kv, ops::WRITE)
-    };
-    let expect = |machine: &mut Machine, boot, sequence, applied| {
-        assert_eq!(write(machine, envelope_for(boot, sequence), 5).0, applied, "boot {boot}, sequence {sequence}");
+    let expect = |machine: &mut Machine, boot, sequence, expected| {
+        assert_eq!(write_from_origin(machine, boot, sequence), expected, "boot {boot}, sequence {sequence}");
     };
     expect(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
     expect(&mut machine, 1, 1, ApplyResult::Done);
@@ -110,10 +100,7 @@ fn commands_of_an_origin_apply_in_sequence() {
 #[test]
 fn a_new_disk_may_have_a_lower_boot_count() {
     let mut machine = Machine::new();
-    let mut write = |boot, sequence| {
-        let origin = Origin::new(NodeId(1), 0, BootCount(boot));
-        super::tests::write(&mut machine, Envelope { origin, sequence, ..envelope(RealmId::Kv, ops::WRITE) }, 5).0
-    };
+    let mut write = |boot, sequence| write_from_origin(&mut machine, boot, sequence);
     assert_eq!(write(1_000_000, 1), ApplyResult::Done);
     assert_eq!(write(7, 1), ApplyResult::Done);
     assert_eq!(write(7, 2), ApplyResult::Done);
@@ -130,13 +117,13 @@ fn a_retried_request_gets_its_first_result() {
     assert_eq!(write(&mut machine, request_envelope(1), 10).1, first);
     let mut machine = reload(&mut machine);
     assert_eq!(write(&mut machine, request_envelope(2), 20).1, second);
-    assert_eq!(revision(&first), 2);
+    assert_eq!(decode_reply(&first).revision, 2);
     // The third request pushes the first out of the window.
-    assert_eq!(revision(&write(&mut machine, request_envelope(3), 30).1), 4);
-    assert_eq!(status(&write(&mut machine, request_envelope(1), 10).1), Status::Stale);
+    assert_eq!(decode_reply(&write(&mut machine, request_envelope(3), 30).1).revision, 4);
+    assert_eq!(decode_reply(&write(&mut machine, request_envelope(1), 10).1).status, Status::Stale);
     // A retry after the session's expiry is not executed again.
     let _ = apply(&mut machine, envelope(RealmId::Core, core::EXPIRE), &session.to_le_bytes()).unwrap();
-    assert_eq!(status(&write(&mut machine, request_envelope(3), 30).1), Status::SessionExpired);
+    assert_eq!(decode_reply(&write(&mut machine, request_envelope(3), 30).1).status, Status::SessionExpired);
     assert_eq!(value(&machine), (30, 4));
 }
 
@@ -147,31 +134,31 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
         let mut machine = Machine::new();
         let window = rng.between(1, 9);
         let session = open_session(&mut machine, window as u16);
-        let (mut executed, mut acknowledged) = (std::collections::BTreeMap::new(), 0);
+        let (mut revisions_by_request, mut last_acknowledged) = (std::collections::BTreeMap::new(), 0);
         let mut max_request = 0;
         for _ in 0..400 {
             // A client never sends beyond its window, but delayed copies of old requests may arrive.
-            let request = rng.between(1.max(acknowledged.max(20u64) - 20), acknowledged + window);
+            let request = rng.between(1.max(last_acknowledged.max(20u64) - 20), last_acknowledged + window);
             let envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
             let reply = write(&mut machine, envelope, request).1;
-            match status(&reply) {
+            match decode_reply(&reply).status {
                 Status::Ok => {
-                    let revision = revision(&reply);
-                    let first_revision = *executed.entry(request).or_insert(revision);
+                    let revision = decode_reply(&reply).revision;
+                    let first_revision = *revisions_by_request.entry(request).or_insert(revision);
                     assert_eq!(first_revision, revision, "seed {seed}: request {request} was executed twice");
                 }
                 Status::Stale => assert!(request + window <= max_request.max(request), "seed {seed}"),
                 other => panic!("seed {seed}: {other}"),
             }
             max_request = max_request.max(request);
-            while executed.contains_key(&(acknowledged + 1)) {
-                acknowledged += 1;
+            while revisions_by_request.contains_key(&(last_acknowledged + 1)) {
+                last_acknowledged += 1;
             }
             if rng.chance(0.02) {
                 machine = reload(&mut machine);
             }
         }
-        assert_eq!(value(&machine).1, executed.len() as u64 + 1);
+        assert_eq!(value(&machine).1, revisions_by_request.len() as u64 + 1);
     }
 }
 
@@ -183,14 +170,9 @@ fn results_are_stored_on_replicas_without_a_waiting_client() {
         let request_envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
         let payload = Op::Put(Put { key: request.to_be_bytes().into(), ..Put::default() }).encode();
         for (index, machine) in replicas.iter_mut().enumerate() {
-            let mut effects = Effects::default();
-            let applied = machine.apply(
-                &ApplyContext::default(),
-                &Command { envelope: request_envelope, payload: &payload },
-                index == 0,
-                &mut effects,
-            );
-            assert_eq!(applied, Ok(ApplyResult::Done));
+            let command = Command { envelope: request_envelope, payload: &payload };
+            let result = machine.apply(&ApplyContext::default(), &command, index == 0, &mut Effects::default());
+            assert_eq!(result, Ok(ApplyResult::Done));
             // The digest must not depend on batch sizes.
             if request % (3 + index as u64) == 0 {
                 machine.end_batch();

@@ -32,14 +32,9 @@ pub enum Scheme {
 
 impl Scheme {
     fn from_byte(byte: u8) -> Option<Scheme> {
-        Some(match byte {
-            1 => Scheme::Ip,
-            2 => Scheme::Digest,
-            3 => Scheme::X509,
-            4 => Scheme::Sasl,
-            5 => Scheme::Super,
-            _ => return None,
-        })
+        [Scheme::Ip, Scheme::Digest, Scheme::X509, Scheme::Sasl, Scheme::Super]
+            .get(usize::from(byte).checked_sub(1)?)
+            .copied()
     }
 
     pub fn name(self) -> &'static [u8] {
@@ -100,15 +95,14 @@ impl AuthIdSet {
         if self.ids().iter().any(|existing| existing == (scheme, id)) {
             return true;
         }
-        let length = self.0.len() - 2 + 3 + id.len();
-        if length > IDS_MAX {
+        let total_len = self.0.len() - 2 + 3 + id.len();
+        if total_len > IDS_MAX {
             return false;
         }
-        let total_len = length as u16;
         self.0.push(scheme as u8);
         self.0.extend_from_slice(&(id.len() as u16).to_be_bytes());
         self.0.extend_from_slice(id);
-        self.0[..2].copy_from_slice(&total_len.to_be_bytes());
+        self.0[..2].copy_from_slice(&(total_len as u16).to_be_bytes());
         true
     }
 
@@ -189,12 +183,12 @@ pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec
     }
     let mut count = 0;
     out.put_i32(0);
-    let mut seen: Vec<AclEntry<'_>> = Vec::new();
+    let mut seen_entries: Vec<AclEntry<'_>> = Vec::new();
     for entry in entries(acl) {
-        if seen.contains(&entry) {
+        if seen_entries.contains(&entry) {
             continue;
         }
-        seen.push(entry);
+        seen_entries.push(entry);
         let scheme = entry.scheme.ok_or(code::INVALID_ACL)?;
         if scheme == b"auth" {
             let start_count = count;
@@ -233,8 +227,7 @@ pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
         let (scheme, id) = (entry.scheme.unwrap_or_default(), entry.id.unwrap_or_default());
         match id.iter().position(|&b| b == b':') {
             Some(colon) if scheme == b"digest" => {
-                let masked = [&id[..colon], b":x"].concat();
-                write_entry(out, entry.perms, scheme, &masked);
+                write_entry(out, entry.perms, scheme, &[&id[..colon], b":x"].concat())
             }
             _ => write_entry(out, entry.perms, scheme, id),
         }
@@ -317,10 +310,7 @@ fn parse_ip(text: &[u8]) -> Option<Vec<u8>> {
 fn ip_matches(id: &[u8], expression: &[u8]) -> bool {
     let (address, bits) = split_cidr(expression);
     let (Some(network), Some(client_ip)) = (parse_ip(address), parse_ip(id)) else { return false };
-    let bits = match bits {
-        Some(bits) => parse_prefix_len(bits, network.len()),
-        None => Some(network.len() * 8),
-    };
+    let bits = bits.map_or(Some(network.len() * 8), |bits| parse_prefix_len(bits, network.len()));
     let Some(bits) = bits else { return false };
     network.len() == client_ip.len()
         && (0..bits).all(|bit| (network[bit / 8] ^ client_ip[bit / 8]) & (0x80 >> (bit % 8)) == 0)
@@ -357,34 +347,30 @@ mod tests {
     #[test]
     fn auth_scheme_expands_to_connection_ids() {
         let ids = id_set(&[(Scheme::Ip, "10.0.0.1"), (Scheme::Digest, "a:1"), (Scheme::Digest, "b:2")]);
-        assert_eq!(
-            normalized(&[(3, "auth", "x")], &ids),
-            Ok(encode_acl(&[(3, "digest", "a:1"), (3, "digest", "b:2")]))
-        );
+        let expanded_acl = encode_acl(&[(3, "digest", "a:1"), (3, "digest", "b:2")]);
+        assert_eq!(normalized(&[(3, "auth", "x")], &ids), Ok(expanded_acl));
         assert_eq!(normalized(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])), Err(code::INVALID_ACL));
     }
 
     #[test]
     fn invalid_acls_are_rejected_and_duplicates_dropped() {
         let no_ids = id_set(&[]);
-        for bad in [
-            ("world", "all"),
-            ("digest", "nocolon"),
-            ("digest", "a:b:c"),
-            ("digest", "a:"),
-            ("ip", "1.2.3"),
-            ("ip", "1.2.3.4/33"),
-            ("super", ""),
-            ("nosuch", "x"),
-            ("sasl", "a@b@c"),
-            ("sasl", "a/b/c@d"),
+        for (scheme, ids) in [
+            ("world", &["all"][..]),
+            ("digest", &["nocolon", "a:b:c", "a:"]),
+            ("ip", &["1.2.3", "1.2.3.4/33"]),
+            ("super", &[""]),
+            ("nosuch", &["x"]),
+            ("sasl", &["a@b@c", "a/b/c@d"]),
         ] {
-            assert_eq!(normalized(&[(1, bad.0, bad.1)], &no_ids), Err(code::INVALID_ACL), "{bad:?}");
+            for &id in ids {
+                assert_eq!(normalized(&[(1, scheme, id)], &no_ids), Err(code::INVALID_ACL), "{scheme}:{id}");
+            }
         }
         assert_eq!(normalized(&[], &no_ids), Err(code::INVALID_ACL));
         assert_eq!(normalize(None, no_ids.ids(), 0, &mut Vec::new()), Err(code::INVALID_ACL));
-        let duplicated = [(31, "world", "anyone"), (31, "world", "anyone")];
-        assert_eq!(normalized(&duplicated, &no_ids).unwrap(), OPEN);
+        let duplicate_entries = [(31, "world", "anyone"), (31, "world", "anyone")];
+        assert_eq!(normalized(&duplicate_entries, &no_ids).unwrap(), OPEN);
     }
 
     #[test]
@@ -404,9 +390,9 @@ mod tests {
         assert!(allows(OPEN, perm::ADMIN, anonymous.ids()));
         assert!(allows(READ_ONLY, perm::READ | perm::ADMIN, anonymous.ids()));
         assert!(!allows(READ_ONLY, perm::WRITE, anonymous.ids()));
-        let net = encode_acl(&[(perm::WRITE, "ip", "10.1.0.0/16")]);
-        assert!(allows(&net, perm::WRITE, anonymous.ids()));
-        assert!(!allows(&net, perm::WRITE, id_set(&[(Scheme::Ip, "10.2.0.1")]).ids()));
+        let network_acl = encode_acl(&[(perm::WRITE, "ip", "10.1.0.0/16")]);
+        assert!(allows(&network_acl, perm::WRITE, anonymous.ids()));
+        assert!(!allows(&network_acl, perm::WRITE, id_set(&[(Scheme::Ip, "10.2.0.1")]).ids()));
         let digest = encode_acl(&[(perm::ALL, "digest", "u:h")]);
         assert!(allows(&digest, perm::READ, id_set(&[(Scheme::Digest, "u:h")]).ids()));
         assert!(!allows(&digest, perm::READ, id_set(&[(Scheme::Sasl, "u:h")]).ids()));

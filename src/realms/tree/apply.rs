@@ -6,7 +6,7 @@ use quorate_state::{Command, Envelope};
 use super::acl::{self, AuthIds, perm};
 use super::changes::{AclOffsets, Change as Event};
 use super::execution::{Execution, Task};
-use super::jute::{DecodeError, Reader, Stat, Write};
+use super::jute::{Reader, Stat, Write};
 use super::keeper::{self, SubtreeDeletion};
 use super::node::{NodeKind, NodeMeta};
 use super::ops::{Change, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of};
@@ -25,7 +25,7 @@ const SECRET_KEY: &[u8; 6] = b"secret";
 /// Buffers that keep their capacity from command to command.
 #[derive(Default)]
 pub struct Scratch {
-    /// Keys of nodes that will be looked up next.
+    /// The keys of the znodes that will be looked up next.
     pub prefetch_keys: Vec<Vec<u8>>,
     pub path: Vec<u8>,
     pub acl: Vec<u8>,
@@ -47,10 +47,8 @@ pub struct RequestContext<'a> {
 
 /// The result of a successful operation.
 pub enum OpResult {
-    /// The new znode's path is in `Scratch::path`.
-    Created {
-        stat: Stat,
-    },
+    /// The Stat of a new znode, whose path is in `Scratch::path`.
+    Created(Stat),
     Stat(Stat),
     Empty,
 }
@@ -95,48 +93,44 @@ impl Tree {
         self.scratch.acl_offsets.begin(changes_offset);
         effects.changes.extend_from_slice(&[0; 8]);
         let envelope = &command.envelope;
-        let has_zxid = match envelope.kind {
-            kind::ATTACH_SESSION => self.attach_session(ctx, command, effects),
-            kind::OPEN_SESSION => self.with_next_zxid(|tree| tree.open_session(ctx, command, effects)),
-            kind::UPGRADE_SESSION => self.with_next_zxid(|tree| tree.upgrade_session(ctx, command, effects)),
-            kind::CLOSE_SESSION => self.with_next_zxid(|tree| {
-                tree.end_session(envelope.session);
-                tree.write_reply_header(code::OK, effects);
-            }),
-            kind::EXPIRE_SESSION => self.with_next_zxid(|tree| {
-                tree.pending_expiries = tree.pending_expiries.saturating_sub(1);
-                if let Ok(id) = command.payload.try_into().map(u64::from_be_bytes)
-                    && tree.is_session_expired(id, ctx.ticks)
-                {
-                    tree.end_session(id);
+        // Sessions move and settings change without a zxid. A client's command takes its zxid after it has been parsed.
+        let old_zxid = self.zxid;
+        match envelope.kind {
+            kind::ATTACH_SESSION => {
+                if let Err(err) = self.attach_session(ctx, command, effects) {
+                    self.write_reply_header(err, effects);
                 }
-            }),
-            kind::REAP => self.with_next_zxid(|tree| tree.reap(ctx, command.payload, effects)),
-            kind::CONFIG => self.with_next_zxid(|tree| tree.apply_config(ctx, command.payload, effects)),
+            }
+            kind::OPEN_SESSION => self.with_next_zxid().open_session(ctx, command, effects),
+            kind::UPGRADE_SESSION => self.with_next_zxid().upgrade_session(ctx, command, effects),
+            kind::CLOSE_SESSION => {
+                self.with_next_zxid().end_session(envelope.session);
+                self.write_reply_header(code::OK, effects);
+            }
+            kind::EXPIRE_SESSION => self.with_next_zxid().expire_session(ctx, command.payload),
+            kind::REAP => self.with_next_zxid().reap(ctx, command.payload, effects),
+            kind::CONFIG => self.with_next_zxid().apply_config(ctx, command.payload, effects),
             kind::SETTINGS => {
                 if let &[byte] = command.payload {
                     self.settings = Settings::from_byte(byte);
                 }
-                false
             }
-            kind::SECRET => {
-                self.set_secret(command.payload, effects);
-                false
-            }
-            kind::ANNOUNCE => {
-                self.announce(envelope.origin.node(), command.payload);
-                false
-            }
+            kind::SECRET => self.set_secret(command.payload, effects),
+            kind::ANNOUNCE => self.announce(envelope.origin.node(), command.payload),
             _ => self.apply_client_command(ctx, command, effects),
-        };
-        Execution { reply_offset, changes_offset, has_zxid, task: std::mem::take(&mut self.task) }
+        }
+        Execution {
+            reply_offset,
+            changes_offset,
+            has_zxid: self.zxid != old_zxid,
+            task: std::mem::take(&mut self.task),
+        }
     }
 
-    /// Assigns the next zxid and runs `action`. Always returns true, meaning that the command took a zxid.
-    fn with_next_zxid(&mut self, action: impl FnOnce(&mut Tree)) -> bool {
+    /// Assigns the next zxid to the current command.
+    fn with_next_zxid(&mut self) -> &mut Tree {
         self.zxid += 1;
-        action(self);
-        true
+        self
     }
 
     /// Writes a reply header with the current zxid and an error code.
@@ -145,43 +139,31 @@ impl Tree {
         effects.reply.put_i32(err);
     }
 
-    fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> bool {
-        let envelope = &command.envelope;
-        let parsed = RequestContext::parse(ctx, command, self.zxid + 1).ok_or(DecodeError::Truncated).and_then(
-            |(request, record)| {
-                let change = match opcode_of(envelope.kind) {
-                    op::MULTI | op::RECONFIG => None,
-                    opcode => {
-                        Some(Change::read(opcode, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(opcode))?)
-                    }
-                };
-                Ok((request, record, change))
-            },
-        );
-        let Ok((request, record, change)) = parsed else {
+    fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
+        let opcode = opcode_of(command.envelope.kind);
+        let parts = RequestContext::parse(ctx, command, self.zxid + 1).and_then(|(request, record)| match opcode {
+            op::MULTI | op::RECONFIG => Some((request, record, None)),
+            _ => Some((request, record, Some(Change::read(opcode, &mut Reader::new(record)).ok()??))),
+        });
+        let Some((request, record, change)) = parts else {
             // The door rejects malformed records. If one gets here anyway, it changes nothing and takes no zxid.
-            self.write_reply_header(code::MARSHALLING_ERROR, effects);
-            return false;
+            return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
         self.zxid += 1;
-        if let Err(err) = self.check_session(envelope) {
-            self.write_reply_header(err, effects);
-            return true;
+        if let Err(err) = self.check_session(&command.envelope) {
+            return self.write_reply_header(err, effects);
         }
         match change {
             // The door submits `reconfig` as a command only if reconfiguration is disabled.
-            None if i32::from(envelope.kind) == op::RECONFIG => {
-                self.write_reply_header(code::RECONFIG_DISABLED, effects)
-            }
+            None if opcode == op::RECONFIG => self.write_reply_header(code::RECONFIG_DISABLED, effects),
             None => self.start_multi(record, effects),
             Some(change) => {
                 let mut deletion = SubtreeDeletion::default();
-                if !self.apply_single(&request, opcode_of(envelope.kind), &change, &mut deletion, effects) {
+                if !self.apply_single(&request, opcode, &change, &mut deletion, effects) {
                     self.task = Task::DeleteSubtree(deletion);
                 }
             }
         }
-        true
     }
 
     /// Applies a change that is not part of a multi, and writes its reply. Returns false if it needs another turn.
@@ -233,7 +215,7 @@ impl Tree {
     /// Writes the body of a successful reply to the operation `opcode`.
     pub fn write_result(&self, opcode: i32, result: &OpResult, out: &mut Vec<u8>) {
         match result {
-            OpResult::Created { stat } => {
+            OpResult::Created(stat) => {
                 out.put_bytes(&self.scratch.path);
                 if !matches!(opcode, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
                     stat.write(out);
@@ -282,10 +264,7 @@ impl Tree {
         let acl = self.store.acl(acl);
         self.store.spend(acl.len() / ACL_BYTES_PER_VISIT);
         self.store.work.add(work::parse_cost(acl));
-        match acl::allows(acl, perms, ids) {
-            true => Ok(()),
-            false => Err(code::NO_AUTH),
-        }
+        if acl::allows(acl, perms, ids) { Ok(()) } else { Err(code::NO_AUTH) }
     }
 
     /// The metadata of the znode at `path`, or `NO_NODE`.
@@ -340,10 +319,7 @@ impl Tree {
     }
 
     fn set_data(&mut self, request: &RequestContext<'_>, set: &SetData<'_>, events: &mut Vec<u8>) -> Outcome {
-        let path = set.path.unwrap_or_default();
-        if !paths::is_valid(path) {
-            return Err(code::BAD_ARGUMENTS);
-        }
+        let path = valid_path(set.path)?;
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
         let (mut meta, data_len) = (node.meta(), node.data().map_or(0, <[u8]>::len) as i64);
         self.check_acl(meta.acl, perm::WRITE, request.ids)?;
@@ -365,10 +341,7 @@ impl Tree {
     }
 
     fn set_acl(&mut self, request: &RequestContext<'_>, set: &SetAcl<'_>) -> Outcome {
-        let path = set.path.unwrap_or_default();
-        if !paths::is_valid(path) {
-            return Err(code::BAD_ARGUMENTS);
-        }
+        let path = valid_path(set.path)?;
         acl::normalize(set.acl, request.ids, request.level, &mut self.scratch.acl)?;
         let mut meta = self.node_meta(path)?;
         self.check_acl(meta.acl, perm::ADMIN, request.ids)?;
@@ -381,28 +354,25 @@ impl Tree {
     }
 
     pub(super) fn check(&self, request: &RequestContext<'_>, check: &VersionedPath<'_>) -> Outcome {
-        let path = check.path.unwrap_or_default();
         self.store.spend(1);
-        if !paths::is_valid(path) {
-            return Err(code::BAD_ARGUMENTS);
-        }
+        let path = valid_path(check.path)?;
         let meta = self.node_meta(path)?;
         self.check_acl(meta.acl, perm::READ, request.ids)?;
         expect_version(meta.version, check.version)?;
         Ok(OpResult::Empty)
     }
 
-    /// The secret for session passwords. It is empty until a door has proposed one.
+    /// The secret for session passwords. It is empty until a door has proposed a secret.
     pub(super) fn secret(&self) -> &[u8] {
         self.store.tables[table::META].get(SECRET_KEY).unwrap_or_default()
     }
 
-    fn set_secret(&mut self, proposed: &[u8], effects: &mut Effects) {
-        if proposed.len() != 32 {
+    fn set_secret(&mut self, proposed_secret: &[u8], effects: &mut Effects) {
+        if proposed_secret.len() != 32 {
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         }
         if self.secret().is_empty() {
-            self.store.tables[table::META].put(SECRET_KEY, proposed);
+            self.store.tables[table::META].put(SECRET_KEY, proposed_secret);
         }
         self.write_reply_header(code::OK, effects);
         effects.reply.extend_from_slice(self.secret());
@@ -429,37 +399,34 @@ impl Tree {
         self.write_reply_header(code::OK, effects);
     }
 
-    /// Moves a session to the command's edge. This changes no znode and takes no zxid.
-    fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> bool {
-        let mut reader = Reader::new(command.payload);
-        let owner = command.envelope.origin;
-        let (Ok(id), Some(session)) = (reader.i64(), Session::from_request(reader.rest(), owner, ctx.ticks)) else {
-            self.write_reply_header(code::MARSHALLING_ERROR, effects);
-            return false;
-        };
-        let Some(existing) = self.sessions.get(id as u64) else {
-            self.write_reply_header(code::SESSION_EXPIRED, effects);
-            return false;
-        };
+    /// Moves a session to the command's edge. The move changes no znode and takes no zxid.
+    fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Result<(), i32> {
+        let (mut reader, owner) = (Reader::new(command.payload), command.envelope.origin);
+        let id = reader.i64()? as u64;
+        let session = Session::from_request(reader.rest(), owner, ctx.ticks).ok_or(code::MARSHALLING_ERROR)?;
+        let old_session = self.sessions.get(id).ok_or(code::SESSION_EXPIRED)?;
         // The door has verified the password, but only the realm knows which kind of password this session needs.
-        if existing.has_secret != session.has_secret {
-            self.write_reply_header(code::AUTH_FAILED, effects);
-            return false;
+        if old_session.has_secret != session.has_secret {
+            return Err(code::AUTH_FAILED);
         }
-        self.sessions.put(&mut self.store.tables[table::SESSIONS], id as u64, session);
-        if existing.owner != owner {
-            let moved = Event::SessionMoved { session: id as u64, origin: owner.0 };
-            moved.write(&mut self.scratch.acl_offsets, &mut effects.changes);
+        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
+        if old_session.owner != owner {
+            let event = Event::SessionMoved { session: id, origin: owner.0 };
+            event.write(&mut self.scratch.acl_offsets, &mut effects.changes);
         }
         self.write_reply_header(code::OK, effects);
-        effects.reply.put_i64(id);
+        effects.reply.put_i64(id as i64);
         effects.reply.put_i32(session.timeout_ms as i32);
-        false
+        Ok(())
     }
 
-    /// Whether a proposed expiry still applies. A handshake committed since the proposal restarts the session's timeout.
-    fn is_session_expired(&self, id: u64, ticks: Nanos) -> bool {
-        self.sessions.get(id).is_some_and(|session| session.can_expire(ticks))
+    /// Ends a session that has timed out, unless a handshake has restarted its timeout since the expiry was proposed.
+    fn expire_session(&mut self, ctx: &ApplyContext, payload: &[u8]) {
+        self.pending_expiries = self.pending_expiries.saturating_sub(1);
+        let Ok(id) = payload.try_into().map(u64::from_be_bytes) else { return };
+        if self.sessions.get(id).is_some_and(|session| session.can_expire(ctx.ticks)) {
+            self.end_session(id);
+        }
     }
 
     /// Whether a container or TTL znode is due for removal at this cluster time.
@@ -480,7 +447,7 @@ impl Tree {
         if !self.is_reapable(path, ctx.ticks) {
             return;
         }
-        let node = self.node_meta(path).expect("a due node exists");
+        let node = self.node_meta(path).expect("a reapable znode exists");
         let parent = self.node_meta(paths::split(path).0).expect("a node has a parent");
         self.unlink(path, &node, parent, self.zxid, &mut effects.changes);
     }
@@ -492,9 +459,10 @@ impl Tree {
     }
 }
 
+fn valid_path(path: Option<&[u8]>) -> Result<&[u8], i32> {
+    path.filter(|path| paths::is_valid(path)).ok_or(code::BAD_ARGUMENTS)
+}
+
 fn expect_version(current: i32, expected: i32) -> Result<(), i32> {
-    match expected == -1 || expected == current {
-        true => Ok(()),
-        false => Err(code::BAD_VERSION),
-    }
+    if expected == -1 || expected == current { Ok(()) } else { Err(code::BAD_VERSION) }
 }

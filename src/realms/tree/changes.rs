@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use quorate_base::checksum::hash64;
 
 use super::acl;
+use super::jute::{Reader, Write};
 
 /// An ACL of at least this size is written only once per command.
 const LONG_ACL_BYTES: usize = 128;
@@ -39,49 +40,30 @@ impl AclOffsets {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
-    Created {
-        path: &'a [u8],
-        acl: &'a [u8],
-        parent_acl: &'a [u8],
-    },
-    Deleted {
-        path: &'a [u8],
-        acl: &'a [u8],
-        parent_acl: &'a [u8],
-    },
-    DataChanged {
-        path: &'a [u8],
-        acl: &'a [u8],
-    },
+    /// A znode was created. `parent_acl` decides which watchers of the parent's children receive an event.
+    Created { path: &'a [u8], acl: &'a [u8], parent_acl: &'a [u8] },
+    /// A znode was deleted. The ACLs are those at the time of the deletion.
+    Deleted { path: &'a [u8], acl: &'a [u8], parent_acl: &'a [u8] },
+    /// A znode's data was written, possibly with the same bytes.
+    DataChanged { path: &'a [u8], acl: &'a [u8] },
     /// The session was closed or has expired. The edge that serves it closes the connection.
-    SessionEnded {
-        session: u64,
-    },
+    SessionEnded { session: u64 },
     /// The session has moved to the edge `origin`. Any other edge that serves it closes the connection.
-    SessionMoved {
-        session: u64,
-        origin: u64,
-    },
+    SessionMoved { session: u64, origin: u64 },
 }
 
 impl Change<'_> {
     pub fn write(&self, acl_offsets: &mut AclOffsets, out: &mut Vec<u8>) {
         match *self {
-            Change::Created { path, acl, parent_acl } => {
-                out.push(1);
-                put_bytes(path, out);
-                put_acl(acl, acl_offsets, out);
-                put_acl(parent_acl, acl_offsets, out);
-            }
-            Change::Deleted { path, acl, parent_acl } => {
-                out.push(2);
-                put_bytes(path, out);
+            Change::Created { path, acl, parent_acl } | Change::Deleted { path, acl, parent_acl } => {
+                out.push(if matches!(self, Change::Created { .. }) { 1 } else { 2 });
+                out.put_bytes(path);
                 put_acl(acl, acl_offsets, out);
                 put_acl(parent_acl, acl_offsets, out);
             }
             Change::DataChanged { path, acl } => {
                 out.push(3);
-                put_bytes(path, out);
+                out.put_bytes(path);
                 put_acl(acl, acl_offsets, out);
             }
             Change::SessionEnded { session } => {
@@ -97,28 +79,23 @@ impl Change<'_> {
     }
 }
 
-fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
-    out.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
-    out.extend_from_slice(bytes);
-}
-
 fn put_acl(acl: &[u8], acl_offsets: &mut AclOffsets, out: &mut Vec<u8>) {
     if acl.len() < LONG_ACL_BYTES {
-        return put_bytes(if acl == acl::OPEN { b"" } else { acl }, out);
+        return out.put_bytes(if acl == acl::OPEN { b"" } else { acl });
     }
     let (hash, offset) = (hash64(acl), (out.len() - acl_offsets.start) as u32);
     let first_offset = *acl_offsets.by_hash.entry(hash).or_insert(offset);
-    if first_offset != offset && take_bytes(&mut &out[acl_offsets.start + first_offset as usize..]) == acl {
+    if first_offset != offset && acl_at(&out[acl_offsets.start..], first_offset as usize) == acl {
         out.extend_from_slice(&[0xff; 4]);
         out.extend_from_slice(&first_offset.to_be_bytes());
     } else {
-        put_bytes(acl, out);
+        out.put_bytes(acl);
     }
 }
 
 /// Returns a command's zxid and an iterator over its changes.
 pub fn parse(bytes: &[u8]) -> (u64, Changes<'_>) {
-    (take_u64(&mut &bytes[..]), Changes { bytes, offset: 8 })
+    (take_u64(&mut Reader::new(bytes)), Changes { bytes, offset: 8 })
 }
 
 /// Iterates over one command's changes. The realm wrote these bytes, so they are not validated.
@@ -132,59 +109,46 @@ impl<'a> Iterator for Changes<'a> {
     type Item = Change<'a>;
 
     fn next(&mut self) -> Option<Change<'a>> {
-        let bytes = self.bytes;
-        let (&tag, mut rest) = bytes[self.offset..].split_first()?;
-        let rest = &mut rest;
+        let (&tag, rest) = self.bytes[self.offset..].split_first()?;
+        let (bytes, reader) = (self.bytes, &mut Reader::new(rest));
         let change = match tag {
-            1 => Change::Created {
-                path: take_bytes(rest),
-                acl: take_acl(bytes, rest),
-                parent_acl: take_acl(bytes, rest),
-            },
-            2 => Change::Deleted {
-                path: take_bytes(rest),
-                acl: take_acl(bytes, rest),
-                parent_acl: take_acl(bytes, rest),
-            },
-            3 => Change::DataChanged { path: take_bytes(rest), acl: take_acl(bytes, rest) },
-            10 => Change::SessionEnded { session: take_u64(rest) },
-            11 => Change::SessionMoved { session: take_u64(rest), origin: take_u64(rest) },
+            1..=3 => {
+                let path = take_bytes(reader).expect("a path is never null");
+                let acl = take_acl(bytes, reader);
+                match tag {
+                    1 => Change::Created { path, acl, parent_acl: take_acl(bytes, reader) },
+                    2 => Change::Deleted { path, acl, parent_acl: take_acl(bytes, reader) },
+                    _ => Change::DataChanged { path, acl },
+                }
+            }
+            10 => Change::SessionEnded { session: take_u64(reader) },
+            11 => Change::SessionMoved { session: take_u64(reader), origin: take_u64(reader) },
             tag => unreachable!("the realm writes no change {tag}"),
         };
-        self.offset = bytes.len() - rest.len();
+        self.offset = bytes.len() - reader.rest().len();
         Some(change)
     }
 }
 
-fn take_u64(rest: &mut &[u8]) -> u64 {
-    let (head, tail) = rest.split_first_chunk::<8>().expect("eight bytes of a change");
-    *rest = tail;
-    u64::from_be_bytes(*head)
+fn take_u64(reader: &mut Reader<'_>) -> u64 {
+    reader.i64().expect("the change is complete") as u64
 }
 
-fn take_u32(rest: &mut &[u8]) -> usize {
-    let (head, tail) = rest.split_first_chunk::<4>().expect("a length in a change");
-    *rest = tail;
-    u32::from_be_bytes(*head) as usize
+fn take_bytes<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+    reader.bytes().expect("the change is complete")
 }
 
-fn take_bytes<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
-    let length = take_u32(rest);
-    let (bytes, tail) = rest.split_at(length);
-    *rest = tail;
-    bytes
-}
-
-fn take_acl<'a>(bytes: &'a [u8], rest: &mut &'a [u8]) -> &'a [u8] {
-    if let Some(tail) = rest.strip_prefix(&[0xff; 4]) {
-        *rest = tail;
-        let offset = take_u32(rest);
-        return take_bytes(&mut &bytes[offset..]);
+/// Reads an ACL. A reference to an earlier ACL in `changes` begins with jute's encoding of null.
+fn take_acl<'a>(changes: &'a [u8], reader: &mut Reader<'a>) -> &'a [u8] {
+    match take_bytes(reader) {
+        None => acl_at(changes, reader.i32().expect("the change is complete") as u32 as usize),
+        Some(b"") => acl::OPEN,
+        Some(acl) => acl,
     }
-    match take_bytes(rest) {
-        b"" => acl::OPEN,
-        acl => acl,
-    }
+}
+
+fn acl_at(changes: &[u8], offset: usize) -> &[u8] {
+    take_bytes(&mut Reader::new(&changes[offset..])).expect("a reference points to a whole ACL")
 }
 
 #[cfg(test)]
@@ -193,10 +157,10 @@ mod tests {
 
     #[test]
     fn changes_round_trip() {
-        let (long, other) = ([7; 500], [8; 500]);
+        let (long_acl, other_acl) = ([7; 500], [8; 500]);
         let changes = [
-            Change::Created { path: b"/l", acl: &long, parent_acl: &other },
-            Change::Deleted { path: b"/l", acl: &other, parent_acl: &long },
+            Change::Created { path: b"/l", acl: &long_acl, parent_acl: &other_acl },
+            Change::Deleted { path: b"/l", acl: &other_acl, parent_acl: &long_acl },
             Change::Created { path: b"/a", acl: acl::OPEN, parent_acl: acl::READ_ONLY },
             Change::Deleted { path: b"/a", acl: acl::READ_ONLY, parent_acl: acl::OPEN },
             Change::DataChanged { path: b"/", acl: acl::OPEN },
@@ -206,7 +170,7 @@ mod tests {
         let mut out = 42u64.to_be_bytes().to_vec();
         let mut acl_offsets = AclOffsets::default();
         changes.iter().for_each(|change| change.write(&mut acl_offsets, &mut out));
-        assert!(out.len() < 1_300, "each long list stands there once");
+        assert!(out.len() < 1_300, "each long ACL is written once");
         let (zxid, decoded) = parse(&out);
         assert_eq!((zxid, decoded.collect::<Vec<_>>()), (42, changes.to_vec()));
     }

@@ -22,7 +22,7 @@ fn address_key(node: NodeId) -> [u8; 7] {
 impl Tree {
     pub fn set_members(&mut self, members: Vec<Member>) {
         self.members = members;
-        self.config_stale = true;
+        self.is_config_stale = true;
     }
 
     pub fn members(&self) -> &[Member] {
@@ -36,7 +36,7 @@ impl Tree {
         } else if address.len() <= ADDRESS_MAX && address.is_ascii() {
             meta.put(&address_key(node), address);
         }
-        self.config_stale = true;
+        self.is_config_stale = true;
     }
 
     /// Leader only: the text to propose, if the znode is outdated.
@@ -75,7 +75,7 @@ impl Tree {
         if self.is_config_current(text) {
             return; // A leader change can duplicate the proposal.
         }
-        let mut meta = self.node_meta(PATH).expect("the configuration has its node");
+        let mut meta = self.node_meta(PATH).expect("the configuration znode is built in");
         meta.version = -1;
         meta.mzxid = self.zxid;
         meta.mtime = ctx.wall_ms;
@@ -88,24 +88,18 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::{BootCount, Nanos, Origin};
+    use quorate_base::{Nanos, Origin};
     use quorate_state::{Command, Envelope};
 
     use super::*;
     use crate::Realm;
+    use crate::tests::{apply_all_turns, due_commands};
     use crate::tree::ops::kind;
 
     fn apply(tree: &mut Tree, node: u8, kind: u8, payload: &[u8]) {
-        let origin = Origin::new(NodeId(node), 0, BootCount(1));
-        let envelope = Envelope { realm: 2, kind, origin, ..Envelope::default() };
-        let mut effects = Effects::default();
-        let _ = tree.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
-    }
-
-    fn due_commands(tree: &mut Tree) -> Vec<(u8, Vec<u8>)> {
-        let mut out = Vec::new();
-        tree.poll_due_commands(Nanos(1), 10, &mut out);
-        out
+        let origin = Origin::new(NodeId(node), 0, quorate_base::BootCount(1));
+        let envelope = Envelope { kind, origin, ..Envelope::default() };
+        apply_all_turns(tree, ApplyContext::default(), Command { envelope, payload });
     }
 
     #[test]
@@ -114,27 +108,27 @@ mod tests {
         let mut tree = Tree::new();
         tree.set_members(vec![member(1, true), member(2, true), member(3, false)]);
         apply(&mut tree, 1, kind::ANNOUNCE, b"10.0.0.1:2181");
-        assert_eq!(due_commands(&mut tree), [], "a follower proposes nothing");
+        assert_eq!(due_commands(&mut tree, 1), [], "a follower proposes nothing");
         tree.on_become_leader(Nanos(0));
         assert_eq!(tree.next_deadline(), Nanos(0));
         let text = b"server.1=10.0.0.1:2888:3888:participant;10.0.0.1:2181\n\
             server.2=10.0.0.2:2888:3888:participant\nserver.3=10.0.0.3:2888:3888:observer\n";
-        let proposed = due_commands(&mut tree);
-        assert_eq!(proposed, [(kind::CONFIG, text.to_vec())]);
-        apply(&mut tree, 1, kind::CONFIG, &proposed[0].1);
+        let proposals = due_commands(&mut tree, 1);
+        assert_eq!(proposals, [(kind::CONFIG, text.to_vec())]);
+        apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
         let node = tree.store.node(PATH).unwrap();
         let stat = node.stat();
         assert_eq!((stat.version, stat.aversion, stat.mzxid), (-1, -1, 1));
         assert_eq!(node.data().unwrap(), [&text[..], b"version=1"].concat());
-        apply(&mut tree, 1, kind::CONFIG, &proposed[0].1);
-        assert_eq!(tree.store.node(PATH).unwrap().stat().mzxid, 1, "twice is once");
-        assert_eq!((due_commands(&mut tree), tree.next_deadline()), (vec![], Nanos::MAX));
+        apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
+        assert_eq!(tree.store.node(PATH).unwrap().stat().mzxid, 1, "a duplicate proposal has no effect");
+        assert_eq!((due_commands(&mut tree, 1), tree.next_deadline()), (vec![], Nanos::MAX));
         apply(&mut tree, 2, kind::ANNOUNCE, b"10.0.0.2:2181");
-        assert_eq!(due_commands(&mut tree).len(), 1, "the client address of node 2 has changed");
+        assert_eq!(due_commands(&mut tree, 1).len(), 1, "the client address of node 2 has changed");
 
-        let mut standalone = Tree::new();
-        standalone.set_members(vec![member(1, true)]);
-        standalone.on_become_leader(Nanos(0));
-        assert_eq!(due_commands(&mut standalone), [], "a standalone server shows nothing");
+        let mut standalone_tree = Tree::new();
+        standalone_tree.set_members(vec![member(1, true)]);
+        standalone_tree.on_become_leader(Nanos(0));
+        assert_eq!(due_commands(&mut standalone_tree, 1), [], "a standalone server shows nothing");
     }
 }

@@ -13,32 +13,24 @@ use super::{Tree, paths, quota};
 const TTL_MAX: i64 = (1 << 40) - 1;
 
 /// The decoded flags of a create.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct CreateMode {
-    ephemeral: bool,
-    sequential: bool,
-    container: bool,
-    ttl: bool,
+    is_ephemeral: bool,
+    is_sequential: bool,
+    is_container: bool,
+    has_ttl: bool,
 }
 
 impl CreateMode {
     fn from_request(create: &Create<'_>) -> Result<CreateMode, i32> {
-        let plain = CreateMode { ephemeral: false, sequential: false, container: false, ttl: false };
-        let mode = match create.flags {
-            0 => plain,
-            1 => CreateMode { ephemeral: true, ..plain },
-            2 => CreateMode { sequential: true, ..plain },
-            3 => CreateMode { ephemeral: true, sequential: true, ..plain },
-            4 => CreateMode { container: true, ..plain },
-            5 => CreateMode { ttl: true, ..plain },
-            6 => CreateMode { ttl: true, sequential: true, ..plain },
-            _ => return Err(code::BAD_ARGUMENTS),
-        };
+        let flags @ 0..=6 = create.flags else { return Err(code::BAD_ARGUMENTS) };
+        let is_sequential = matches!(flags, 2 | 3 | 6);
         // `createContainer` always creates a container, regardless of the flags.
-        Ok(match create.op {
-            op::CREATE_CONTAINER => CreateMode { container: true, ephemeral: false, ttl: false, ..mode },
-            _ => mode,
-        })
+        if flags == 4 || create.op == op::CREATE_CONTAINER {
+            return Ok(CreateMode { is_container: true, is_sequential, ..CreateMode::default() });
+        }
+        let (is_ephemeral, has_ttl) = (matches!(flags, 1 | 3), matches!(flags, 5 | 6));
+        Ok(CreateMode { is_ephemeral, is_sequential, is_container: false, has_ttl })
     }
 }
 
@@ -51,25 +43,22 @@ impl Tree {
         create: &Create<'a>,
     ) -> Result<(CreateMode, &'a [u8], &'a [u8]), i32> {
         let mode = CreateMode::from_request(create)?;
-        if mode.ttl && !self.settings.ttl_nodes {
+        if mode.has_ttl && !self.settings.ttl_nodes {
             return Err(code::UNIMPLEMENTED);
         }
-        let is_ttl_valid = match mode.ttl {
+        let is_ttl_valid = match mode.has_ttl {
             true => (1..=TTL_MAX).contains(&create.ttl),
             false => create.ttl < 0 && create.op != op::CREATE_TTL,
         };
         if !is_ttl_valid {
             return Err(code::BAD_ARGUMENTS);
         }
-        if mode.ephemeral && request.session == 0 {
+        if mode.is_ephemeral && request.session == 0 {
             return Err(code::EPHEMERAL_ON_LOCAL_SESSION);
         }
         let requested_path = create.path.ok_or(code::MARSHALLING_ERROR)?;
         let slash = requested_path.iter().rposition(|&b| b == b'/').ok_or(code::BAD_ARGUMENTS)?;
-        if requested_path.contains(&0) {
-            return Err(code::BAD_ARGUMENTS);
-        }
-        if create.op == op::CREATE_IF_NOT_EXISTS && mode.sequential {
+        if requested_path.contains(&0) || create.op == op::CREATE_IF_NOT_EXISTS && mode.is_sequential {
             return Err(code::BAD_ARGUMENTS);
         }
         Ok((mode, requested_path, &requested_path[..slash]))
@@ -83,19 +72,16 @@ impl Tree {
 
         self.scratch.path.clear();
         self.scratch.path.extend_from_slice(path);
-        if mode.sequential {
+        if mode.is_sequential {
             use std::io::Write;
-            write!(self.scratch.path, "{:010}", parent.children_created).expect("memory takes all");
+            write!(self.scratch.path, "{:010}", parent.children_created).expect("writing to memory cannot fail");
         }
         if !paths::is_valid(&self.scratch.path) || self.scratch.path.len() > PATH_MAX {
             return Err(code::BAD_ARGUMENTS);
         }
         if self.store.node(&self.scratch.path).is_some() {
-            return if create.op == op::CREATE_IF_NOT_EXISTS {
-                Ok(OpResult::Created { stat: Stat::default() })
-            } else {
-                Err(code::NODE_EXISTS)
-            };
+            let is_allowed = create.op == op::CREATE_IF_NOT_EXISTS;
+            return if is_allowed { Ok(OpResult::Created(Stat::default())) } else { Err(code::NODE_EXISTS) };
         }
         if matches!(parent.kind, NodeKind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
@@ -107,9 +93,11 @@ impl Tree {
 
         let meta = NodeMeta {
             kind: match mode {
-                CreateMode { ephemeral: true, .. } => NodeKind::Ephemeral { session: request.session },
-                CreateMode { container: true, .. } => NodeKind::Container,
-                CreateMode { ttl: true, .. } => NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks },
+                CreateMode { is_ephemeral: true, .. } => NodeKind::Ephemeral { session: request.session },
+                CreateMode { is_container: true, .. } => NodeKind::Container,
+                CreateMode { has_ttl: true, .. } => {
+                    NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks }
+                }
                 _ => NodeKind::Persistent,
             },
             acl: self.store.intern_acl(&self.scratch.acl),
@@ -118,10 +106,7 @@ impl Tree {
             pzxid: request.zxid,
             ctime: request.wall_ms,
             mtime: request.wall_ms,
-            children_created: 0,
-            version: 0,
-            aversion: 0,
-            children: 0,
+            ..NodeMeta::default()
         };
         self.store.insert(&self.scratch.path, &meta, create.data);
         parent.children_created += 1;
@@ -129,12 +114,8 @@ impl Tree {
         parent.pzxid = request.zxid;
         self.store.put_meta(parent_path, &parent);
         quota::update_usage(&mut self.store, &self.scratch.path, data_len, 1);
-        Event::Created {
-            path: &self.scratch.path,
-            acl: self.store.acl(meta.acl),
-            parent_acl: self.store.acl(parent.acl),
-        }
-        .write(&mut self.scratch.acl_offsets, events);
-        Ok(OpResult::Created { stat: meta.stat(create.data) })
+        let (acl, parent_acl) = (self.store.acl(meta.acl), self.store.acl(parent.acl));
+        Event::Created { path: &self.scratch.path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
+        Ok(OpResult::Created(meta.stat(create.data)))
     }
 }

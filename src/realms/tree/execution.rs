@@ -19,7 +19,7 @@ pub struct Execution {
     /// The offsets at which the command's reply and changes begin.
     pub reply_offset: usize,
     pub changes_offset: usize,
-    /// The command has taken a zxid.
+    /// Whether the command has taken a zxid.
     pub has_zxid: bool,
     pub task: Task,
 }
@@ -30,12 +30,11 @@ pub enum Task {
     /// Only the final steps remain: counting quota usage and removing unused ACLs.
     #[default]
     Cleanup,
-    /// Deleting the ephemeral znodes of an ended session.
-    EndSession {
-        session: u64,
-        ephemerals: BTreeSet<Vec<u8>>,
-    },
+    /// Deletes the ephemeral znodes of an ended session.
+    EndSession { session: u64, ephemerals: BTreeSet<Vec<u8>> },
+    /// Executes the remaining parts of a multi, or rolls it back.
     Multi(MultiState),
+    /// Continues a `removeRecursive` that is not part of a multi.
     DeleteSubtree(SubtreeDeletion),
 }
 
@@ -53,14 +52,14 @@ impl Tree {
             Task::EndSession { session, ephemerals } => self.delete_ephemerals(*session, ephemerals, effects),
             Task::Multi(multi) => {
                 let (request, record) =
-                    RequestContext::parse(ctx, command, self.zxid).expect("it was parsed when it began");
+                    RequestContext::parse(ctx, command, self.zxid).expect("the command was parsed in its first turn");
                 self.multi_step(&request, record, multi, effects)
             }
             Task::DeleteSubtree(deletion) => {
-                let parsed = RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
+                let parts = RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
                     Some((request, Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??))
                 });
-                let (request, change) = parsed.expect("it was parsed when it began");
+                let (request, change) = parts.expect("the command was parsed in its first turn");
                 self.apply_single(&request, op::REMOVE_RECURSIVE, &change, deletion, effects)
             }
         };
@@ -89,7 +88,7 @@ impl Tree {
             while !self.store.is_budget_exhausted()
                 && let Some(path) = ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
             {
-                let node = self.store.node(path).expect("ephemerals are listed while they live");
+                let node = self.store.node(path).expect("an indexed ephemeral znode exists");
                 let (acl, data_len) = (node.acl(), node.data().map_or(0, <[u8]>::len));
                 let parent_acl = self.store.acl(parent.acl);
                 Event::Deleted { path, acl: self.store.acl(acl), parent_acl }

@@ -29,6 +29,22 @@ impl<W: io::Write> ChecksumWriter<'_, W> {
         self.buf.clear();
         Ok(())
     }
+
+    fn put_node(&mut self, path: &[u8], node: Node<'_>) {
+        let (meta, buf) = (node.meta(), &mut self.buf);
+        buf.put_bytes(if paths::is_root(path) { b"" } else { path });
+        // Export an empty configuration, because the target ensemble has different members.
+        buf.put_nullable(if path == b"/zookeeper/config" { Some(b"") } else { node.data() });
+        buf.put_i64(meta.acl.into());
+        for number in [meta.czxid, meta.mzxid, meta.ctime, meta.mtime] {
+            buf.put_i64(number as i64);
+        }
+        for number in [meta.version, meta.children_created as i32, meta.aversion] {
+            buf.put_i32(number);
+        }
+        buf.put_i64(ephemeral_owner(meta.kind));
+        buf.put_i64(meta.pzxid as i64);
+    }
 }
 
 impl Tree {
@@ -67,23 +83,5 @@ impl Tree {
         file.buf.put_i64(checksum);
         file.buf.put_bytes(b"/");
         file.flush()
-    }
-}
-
-impl<W> ChecksumWriter<'_, W> {
-    fn put_node(&mut self, path: &[u8], node: Node<'_>) {
-        let (meta, buf) = (node.meta(), &mut self.buf);
-        buf.put_bytes(if paths::is_root(path) { b"" } else { path });
-        // Export an empty configuration, because the target ensemble has different members.
-        buf.put_nullable(if path == b"/zookeeper/config" { Some(b"") } else { node.data() });
-        buf.put_i64(meta.acl.into());
-        for number in [meta.czxid, meta.mzxid, meta.ctime, meta.mtime] {
-            buf.put_i64(number as i64);
-        }
-        for number in [meta.version, meta.children_created as i32, meta.aversion] {
-            buf.put_i32(number);
-        }
-        buf.put_i64(ephemeral_owner(meta.kind));
-        buf.put_i64(meta.pzxid as i64);
     }
 }

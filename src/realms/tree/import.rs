@@ -25,7 +25,7 @@ pub struct ImportError {
     pub reason: String,
 }
 
-/// Why the imported nodes do not form a tree.
+/// The reason why the imported znodes do not form a tree.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTree {
     #[error("node {path} has no parent")]
@@ -88,10 +88,6 @@ pub struct ImportState {
 }
 
 impl Node {
-    fn is_ephemeral(&self) -> bool {
-        self.owner != 0 && self.owner != CONTAINER_OWNER && self.owner as u64 & TTL_OWNER_MASK != TTL_OWNER_MASK
-    }
-
     fn kind(&self) -> NodeKind {
         match self.owner {
             0 => NodeKind::Persistent,
@@ -127,18 +123,9 @@ fn parent_of(path: &[u8]) -> &[u8] {
 impl ImportState {
     /// The state of a new ZooKeeper server.
     pub fn empty() -> ImportState {
-        let mut state = ImportState::default();
-        let open_acl = acl_or_open(None);
-        for (path, acl) in [
-            ("", &open_acl),
-            ("/zookeeper", &open_acl),
-            ("/zookeeper/quota", &open_acl),
-            ("/zookeeper/config", &open_acl),
-        ] {
-            let node = Node { data: Some(Vec::new()), acl: acl[..].into(), ..Node::default() };
-            state.nodes.insert(path.as_bytes().to_vec(), node);
-        }
-        state
+        let node = Node { data: Some(Vec::new()), acl: acl::OPEN.into(), ..Node::default() };
+        let paths = ["", "/zookeeper", "/zookeeper/quota", "/zookeeper/config"];
+        ImportState { nodes: paths.map(|path| (path.into(), node.clone())).into(), ..ImportState::default() }
     }
 
     /// Applies a log entry if its zxid is greater than the state's.
@@ -155,19 +142,32 @@ impl ImportState {
     fn apply_txn(&mut self, entry: &Entry<'_>, txn: &Txn<'_>) {
         match txn {
             Txn::Create { path, data, acl, owner, parent_cversion } => {
-                let owner = owner.unwrap_or(entry.session);
-                self.create(entry, path, *data, acl, owner, *parent_cversion);
+                let node = Node {
+                    data: data.map(<[u8]>::to_vec),
+                    acl: acl[..].into(),
+                    czxid: entry.zxid,
+                    mzxid: entry.zxid,
+                    pzxid: entry.zxid,
+                    ctime: entry.time,
+                    mtime: entry.time,
+                    owner: owner.unwrap_or(entry.session),
+                    ..Node::default()
+                };
+                self.create(path, node, *parent_cversion);
             }
             Txn::Delete { path } => self.delete(path, entry.zxid),
             Txn::SetData { path, data, version } => {
                 if let Some(node) = self.nodes.get_mut(key_of(path)) {
                     node.data = data.map(<[u8]>::to_vec);
-                    (node.version, node.mtime, node.mzxid) = (*version, entry.time, entry.zxid);
+                    node.version = *version;
+                    node.mtime = entry.time;
+                    node.mzxid = entry.zxid;
                 }
             }
             Txn::SetAcl { path, acl, version } => {
                 if let Some(node) = self.nodes.get_mut(key_of(path)) {
-                    (node.acl, node.aversion) = (acl[..].into(), *version);
+                    node.acl = acl[..].into();
+                    node.aversion = *version;
                 }
             }
             Txn::CreateSession { timeout_ms } => {
@@ -176,55 +176,31 @@ impl ImportState {
             Txn::CloseSession { paths } => {
                 self.sessions.remove(&entry.session);
                 // With a fuzzy snapshot, the logged paths and the session's znodes may differ. Delete both sets.
-                let mut to_delete = self.ephemerals.remove(&entry.session).unwrap_or_default();
-                to_delete.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
-                to_delete.extend(paths.iter().map(|path| path.to_vec()));
-                to_delete.iter().for_each(|path| self.delete(path, entry.zxid));
+                let mut ephemerals = self.ephemerals.remove(&entry.session).unwrap_or_default();
+                ephemerals.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
+                ephemerals.extend(paths.iter().map(|path| path.to_vec()));
+                ephemerals.iter().for_each(|path| self.delete(path, entry.zxid));
             }
-            Txn::Multi(parts) => {
-                // If one part failed, the whole multi had no effect.
-                if !parts.contains(&Txn::Failed) {
-                    parts.iter().for_each(|part| self.apply_txn(entry, part));
-                }
-            }
+            // If one part failed, the whole multi had no effect.
+            Txn::Multi(parts) if parts.contains(&Txn::Failed) => {}
+            Txn::Multi(parts) => parts.iter().for_each(|part| self.apply_txn(entry, part)),
             Txn::Check | Txn::Failed => {}
         }
     }
 
-    fn create(
-        &mut self,
-        entry: &Entry<'_>,
-        path: &[u8],
-        data: Option<&[u8]>,
-        acl: &[u8],
-        owner: i64,
-        parent_cversion: i32,
-    ) {
-        let zxid = entry.zxid;
+    fn create(&mut self, path: &[u8], node: Node, parent_cversion: i32) {
+        let exists = self.nodes.contains_key(path);
         let Some(parent) = self.nodes.get_mut(parent_of(path)) else { return };
         let cversion = if parent_cversion == -1 { parent.cversion.wrapping_add(1) } else { parent_cversion };
-        let exists = self.nodes.contains_key(path);
-        let parent = self.nodes.get_mut(parent_of(path)).expect("just seen");
         // If the snapshot already has the znode, its copy is at least as new. The parent may still need the update.
         if (parent_cversion != -1 || !exists) && cversion > parent.cversion {
-            (parent.cversion, parent.pzxid) = (cversion, parent.pzxid.max(zxid));
+            parent.cversion = cversion;
+            parent.pzxid = parent.pzxid.max(node.czxid);
         }
-        if exists {
-            self.nodes.get_mut(path).expect("just seen").acl = acl.into();
-            return;
+        match self.nodes.get_mut(path) {
+            Some(old_node) => old_node.acl = node.acl,
+            None => drop(self.insert(path, node)),
         }
-        let node = Node {
-            data: data.map(<[u8]>::to_vec),
-            acl: acl.into(),
-            czxid: zxid,
-            mzxid: zxid,
-            ctime: entry.time,
-            mtime: entry.time,
-            owner,
-            pzxid: zxid,
-            ..Node::default()
-        };
-        self.insert(path, node);
     }
 
     /// Inserts a znode and records its owner. Returns the znode that had this path before.
@@ -254,7 +230,8 @@ impl ImportState {
     /// Removes ephemeral znodes without a session, as ZooKeeper does at startup.
     pub fn drop_orphans(&mut self) {
         let sessions = &self.sessions;
-        self.nodes.retain(|_, node| !node.is_ephemeral() || sessions.contains_key(&node.owner));
+        self.nodes
+            .retain(|_, node| !matches!(node.kind(), NodeKind::Ephemeral { .. }) || sessions.contains_key(&node.owner));
     }
 
     /// Whether the state matches ZooKeeper's last digest. Returns `None` if there is no digest for this zxid.
@@ -311,43 +288,28 @@ impl ImportState {
             tree.import_session(id as u64, timeout_ms.max(1) as u32);
         }
         tree.zxid = self.zxid as u64;
-        tree.config_stale = true;
+        tree.is_config_stale = true;
         Ok(tree)
     }
 }
 
 fn node_hash(path: &[u8], node: &Node) -> u32 {
-    let mut crc = Crc32::default();
-    crc.update(path);
-    crc.update(node.data.as_deref().unwrap_or_default());
-    for number in [node.czxid, node.mzxid, node.pzxid, node.ctime, node.mtime] {
-        crc.update(&number.to_be_bytes());
-    }
-    for number in [node.version, node.cversion, node.aversion] {
-        crc.update(&number.to_be_bytes());
-    }
-    crc.update(&node.owner.to_be_bytes());
-    !crc.0
+    let i64_fields = [node.czxid, node.mzxid, node.pzxid, node.ctime, node.mtime].map(i64::to_be_bytes);
+    let i32_fields = [node.version, node.cversion, node.aversion].map(i32::to_be_bytes);
+    let data = node.data.as_deref().unwrap_or_default();
+    crc32(&[path, data, i64_fields.as_flattened(), i32_fields.as_flattened(), &node.owner.to_be_bytes()])
 }
 
-/// Standard CRC-32. A slow, bitwise implementation is enough for a one-time import.
-struct Crc32(u32);
-
-impl Default for Crc32 {
-    fn default() -> Crc32 {
-        Crc32(u32::MAX)
-    }
-}
-
-impl Crc32 {
-    fn update(&mut self, bytes: &[u8]) {
-        for &byte in bytes {
-            self.0 ^= u32::from(byte);
-            for _ in 0..8 {
-                self.0 = self.0 >> 1 ^ (0xedb8_8320 & (self.0 & 1).wrapping_neg());
-            }
+/// The standard CRC-32 of the concatenated parts. A slow, bitwise implementation is enough for a one-time import.
+fn crc32(parts: &[&[u8]]) -> u32 {
+    let mut crc = u32::MAX;
+    for &byte in parts.iter().copied().flatten() {
+        crc ^= u32::from(byte);
+        for _ in 0..8 {
+            crc = crc >> 1 ^ (0xedb8_8320 & (crc & 1).wrapping_neg());
         }
     }
+    !crc
 }
 
 /// An incremental Adler-32, the checksum of ZooKeeper's snapshots and log entries.
@@ -370,7 +332,8 @@ impl Adler32 {
                 self.low += u32::from(byte);
                 self.high += self.low;
             }
-            (self.low, self.high) = (self.low % 65521, self.high % 65521);
+            self.low %= 65521;
+            self.high %= 65521;
         }
     }
 

@@ -3,7 +3,7 @@
 //! Decoders borrow from the frame, and check counts and lengths against its remaining size before any allocation. Strings are
 //! plain bytes here. `paths` validates the characters of a path.
 
-/// Why a record cannot be decoded.
+/// The reason why a record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The record ends early. The framing is intact, so the connection can continue.
@@ -15,6 +15,13 @@ pub enum DecodeError {
     /// A multi contains a forbidden operation, or mixes reads with writes.
     #[error("operation {0} does not belong in this multi")]
     BadMultiOp(i32),
+}
+
+/// Converts to the error code with which ZooKeeper responds to any malformed record.
+impl From<DecodeError> for i32 {
+    fn from(_: DecodeError) -> i32 {
+        super::ops::code::MARSHALLING_ERROR
+    }
 }
 
 pub type Result<T> = std::result::Result<T, DecodeError>;
@@ -58,13 +65,8 @@ impl<'a> Reader<'a> {
 
     /// Reads a buffer or string. `None` is null, which differs from empty.
     pub fn bytes(&mut self) -> Result<Option<&'a [u8]>> {
-        let declared = self.i32()?;
-        if declared == -1 {
-            return Ok(None);
-        }
-        let remaining = self.rest.len();
-        let length = usize::try_from(declared).map_err(|_| DecodeError::BadLength { declared, remaining })?;
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(DecodeError::BadLength { declared, remaining })?;
+        let Some(length) = self.nullable_count(1)? else { return Ok(None) };
+        let (bytes, rest) = self.rest.split_at(length);
         self.rest = rest;
         Ok(Some(bytes))
     }
@@ -74,6 +76,7 @@ impl<'a> Reader<'a> {
         Ok(self.nullable_count(min_item_bytes)?.unwrap_or(0))
     }
 
+    #[inline]
     fn nullable_count(&mut self, min_item_bytes: usize) -> Result<Option<usize>> {
         let declared = self.i32()?;
         if declared == -1 {
@@ -219,10 +222,8 @@ mod tests {
         assert_eq!(Reader::new(&[0xff; 4]).bytes(), Ok(None));
         assert_eq!(Reader::new(&[0; 4]).bytes(), Ok(Some(&b""[..])));
         assert_eq!(Reader::new(&[0, 0, 0]).bytes(), Err(DecodeError::Truncated));
-        assert_eq!(
-            Reader::new(&[0xff, 0xff, 0xff, 0xfe]).bytes(),
-            Err(DecodeError::BadLength { declared: -2, remaining: 0 })
-        );
+        let negative_length = (-2i32).to_be_bytes();
+        assert_eq!(Reader::new(&negative_length).bytes(), Err(DecodeError::BadLength { declared: -2, remaining: 0 }));
         assert_eq!(Reader::new(&[0, 0, 0, 2, 9]).bytes(), Err(DecodeError::BadLength { declared: 2, remaining: 1 }));
     }
 

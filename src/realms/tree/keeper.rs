@@ -64,7 +64,7 @@ pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
 pub struct SubtreeDeletion {
     /// Whether the deletion's cost is limited to `work::MULTI_MAX`, because a later part of a multi may roll it back.
     pub(super) is_limited: bool,
-    /// The deletion is the last part of a multi.
+    /// Whether the deletion is the last part of a multi.
     pub(super) is_last: bool,
     pub(super) has_started: bool,
     /// The position of the validation scan. Its `bytes` field accumulates the cost of deleting the scanned znodes.
@@ -119,11 +119,11 @@ impl Tree {
             self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
         }
         while !self.store.is_budget_exhausted() {
-            let last = self.last_descendant(path);
-            let next = last.as_deref().unwrap_or(path);
+            let descendant = self.last_descendant(path);
+            let next = descendant.as_deref().unwrap_or(path);
             let (node, parent) = (self.node_meta(next)?, self.node_meta(paths::split(next).0)?);
             self.unlink(next, &node, parent, request.zxid, events);
-            if last.is_none() {
+            if descendant.is_none() {
                 return Ok(Some(OpResult::Empty));
             }
         }
@@ -171,16 +171,14 @@ impl Tree {
         work::REMOVAL_COST + data + (path_bytes + self.store.acl(node.acl()).len()) as u64
     }
 
-    /// The descendant with the highest key. It has no children.
+    /// Returns the descendant with the highest key. That descendant has no children.
     fn last_descendant(&self, path: &[u8]) -> Option<Vec<u8>> {
         paths::descendant_prefixes(path).into_iter().rev().find_map(|prefix| {
             let mut end = prefix.clone();
             *end.last_mut()? += 1;
             let (key, _) = self.store.tables[NODES].descend(Bound::Excluded(&end)).next()?;
-            key.starts_with(&prefix).then(|| {
-                paths::key_to_path(&key.to_vec(), &mut end);
-                end.clone()
-            })
+            let key = key.to_vec();
+            key.starts_with(&prefix).then(|| paths::key_to_new_path(&key))
         })
     }
 }

@@ -13,7 +13,7 @@ use quorate_base::checksum::hash128;
 use quorate_state::{Command, Envelope};
 
 use super::acl::{self, AuthIds, perm};
-use super::jute::{DecodeError, Reader, Stat, Write};
+use super::jute::{Reader, Stat, Write};
 use super::keeper::{check_not_exists_result, expect_stat, try_remove_result};
 use super::node::NodeKind;
 use super::ops::{Change, Create, MultiOp, MultiOps, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of};
@@ -39,7 +39,7 @@ pub struct Node {
 pub enum WatchKind {
     Data,
     Children,
-    /// The node's data, and that of all nodes below it.
+    /// The znode's data, and the data of all its descendants.
     Recursive,
 }
 
@@ -76,8 +76,9 @@ pub struct Model {
     settings: Settings,
     /// All events, by watch target and path.
     events: BTreeMap<(WatchKind, Vec<u8>), Vec<Rc<Event>>>,
-    /// The current command's events. `written_paths` holds the paths that the command has changed.
+    /// The current command's events.
     pending_events: Vec<(WatchKind, Rc<Event>)>,
+    /// The paths that the current command has changed.
     written_paths: BTreeSet<Vec<u8>>,
     /// The results of commands, by zxid.
     pub outcomes: BTreeMap<u64, Outcome>,
@@ -245,9 +246,9 @@ impl Model {
         let find_quota_root = |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
         let quota_roots = written_paths.iter().filter_map(|path| find_quota_root(path));
         let quota_roots: BTreeSet<&[u8]> = quota_roots.collect();
-        for current in quota_roots {
-            let (count, bytes) = self.usage(current);
-            let stats = quota::node_path(current, quota::STATS_NODE);
+        for root in quota_roots {
+            let (count, bytes) = self.usage(root);
+            let stats = quota::node_path(root, quota::STATS_NODE);
             if let Ok(node) = self.node(&stats) {
                 let text = format!("count={count},bytes={bytes}").into_bytes();
                 self.put(&stats, Some(Node { data: Some(text.into()), ..node }));
@@ -322,8 +323,8 @@ impl Model {
             Ok(body) => [&code::OK.to_be_bytes()[..], &body].concat(),
             Err(err) => err.to_be_bytes().to_vec(),
         };
-        let record = (rejected_replies == 0).then(|| hash128(record));
-        self.outcomes.insert(self.zxid, Outcome { session, kind, record_hash: record, reply });
+        let record_hash = (rejected_replies == 0).then(|| hash128(record));
+        self.outcomes.insert(self.zxid, Outcome { session, kind, record_hash, reply });
     }
 
     /// Applies a multi atomically. A rollback removes the versions that have this command's zxid.
@@ -406,15 +407,8 @@ impl Model {
             5 | 6 => (NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: caller.ctx.ticks }, 0),
             _ => (NodeKind::Persistent, 0),
         };
-        let stat = Stat {
-            czxid: zxid,
-            mzxid: zxid,
-            pzxid: zxid,
-            ctime: time,
-            mtime: time,
-            ephemeral_owner,
-            ..Stat::default()
-        };
+        let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, ..Stat::default() };
+        let stat = Stat { ephemeral_owner, ..stat };
         let node = Node { stat, data: create.data.map(Into::into), acl: acl.into(), kind, children_created: 0 };
         if !matches!(reply_op, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
             node.stat().write(&mut out);
@@ -441,7 +435,7 @@ impl Model {
     }
 
     fn unlink(&mut self, path: &[u8]) {
-        let acl = self.node(path).expect("it is there").acl;
+        let acl = self.node(path).expect("the znode exists").acl;
         self.add_event(WatchKind::Data, event::DELETED, path, &acl);
         self.add_event(WatchKind::Children, event::DELETED, path, &acl);
         self.put(path, None);
@@ -456,7 +450,8 @@ impl Model {
         self.check_quota(path, size_delta, 0)?;
         expect_version(node.stat.version, set.version)?;
         node.stat.version += 1;
-        (node.stat.mzxid, node.stat.mtime) = (self.zxid as i64, caller.ctx.wall_ms as i64);
+        node.stat.mzxid = self.zxid as i64;
+        node.stat.mtime = caller.ctx.wall_ms as i64;
         node.data = set.data.map(Into::into);
         if let NodeKind::Ttl { written_at, .. } = &mut node.kind {
             *written_at = caller.ctx.ticks;
@@ -476,10 +471,10 @@ impl Model {
         self.replace(path, node, false)
     }
 
-    fn replace(&mut self, path: &[u8], node: Node, notify: bool) -> OpResult {
+    fn replace(&mut self, path: &[u8], node: Node, should_notify: bool) -> OpResult {
         let mut out = Vec::new();
         node.stat().write(&mut out);
-        if notify {
+        if should_notify {
             self.add_event(WatchKind::Data, event::DATA_CHANGED, path, &node.acl);
         }
         self.put(path, Some(node));
@@ -498,12 +493,14 @@ impl Model {
 
     fn apply_config(&mut self, ctx: &ApplyContext, text: &[u8]) {
         let path = b"/zookeeper/config";
-        let mut node = self.node(path).expect("every tree has it");
+        let mut node = self.node(path).expect("the configuration znode is built in");
         if node.data().strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version=")) {
             return;
         }
         node.data = Some([text, format!("version={:x}", self.zxid).as_bytes()].concat().into());
-        (node.stat.version, node.stat.mzxid, node.stat.mtime) = (-1, self.zxid as i64, ctx.wall_ms as i64);
+        node.stat.version = -1;
+        node.stat.mzxid = self.zxid as i64;
+        node.stat.mtime = ctx.wall_ms as i64;
         let _ = self.replace(path, node, true);
     }
 
@@ -513,59 +510,51 @@ impl Model {
     pub fn read(&self, query: &[u8], zxid: u64) -> Vec<u8> {
         let mut out = code::OK.to_be_bytes().to_vec();
         match self.execute_query(query, zxid, &mut out) {
-            Ok(Ok(())) => out,
-            Ok(Err(err)) => err.to_be_bytes().to_vec(),
-            Err(_) => code::MARSHALLING_ERROR.to_be_bytes().to_vec(),
+            Ok(()) => out,
+            Err(err) => err.to_be_bytes().to_vec(),
         }
     }
 
-    fn execute_query(&self, query: &[u8], zxid: u64, out: &mut Vec<u8>) -> Result<Result<(), i32>, DecodeError> {
-        let (session, rest) = query.split_first_chunk::<8>().ok_or(DecodeError::Truncated)?;
-        let (ids, rest) = AuthIds::take(rest).ok_or(DecodeError::Truncated)?;
+    fn execute_query(&self, query: &[u8], zxid: u64, out: &mut Vec<u8>) -> Result<(), i32> {
+        let (session, rest) = query.split_first_chunk::<8>().ok_or(code::MARSHALLING_ERROR)?;
+        let (ids, rest) = AuthIds::take(rest).ok_or(code::MARSHALLING_ERROR)?;
         let mut reader = Reader::new(rest);
         let opcode = reader.i32()?;
         let path = reader.bytes()?.unwrap_or_default();
         if opcode == op::SYNC {
             out.put_bytes(path);
-            return Ok(Ok(()));
+            return Ok(());
         }
         if opcode == op::GET_EPHEMERALS {
             let is_owned = |node: &Rc<Node>| node.stat.ephemeral_owner == i64::from_be_bytes(*session);
             let ephemerals = self.nodes.keys().filter(|path| self.node_at(path, zxid).is_some_and(is_owned));
-            let ephemerals: Vec<&Vec<u8>> = ephemerals.filter(|ephemerals| ephemerals.starts_with(path)).collect();
+            let ephemerals: Vec<&Vec<u8>> = ephemerals.filter(|ephemeral| ephemeral.starts_with(path)).collect();
             out.put_i32(ephemerals.len() as i32);
             ephemerals.iter().for_each(|path| out.put_bytes(path));
-            return Ok(Ok(()));
+            return Ok(());
         }
-        let Some(node) = self.node_at(path, zxid) else { return Ok(Err(code::NO_NODE)) };
+        let node = self.node_at(path, zxid).ok_or(code::NO_NODE)?;
         let perms = if opcode == op::GET_ACL { perm::READ | perm::ADMIN } else { perm::READ };
-        if let Err(err) = check_acl(&node.acl, perms, ids) {
-            return Ok(Err(err));
-        }
-        let descendants = || {
-            self.nodes
-                .range(descendant_range(path))
-                .map(|(path, _)| &path[..])
-                .filter(|path| self.node_at(path, zxid).is_some())
-        };
+        check_acl(&node.acl, perms, ids)?;
+        let subtree_paths = self.nodes.range(descendant_range(path)).map(|(path, _)| &path[..]);
+        let descendants = subtree_paths.filter(|path| self.node_at(path, zxid).is_some());
         match opcode {
             op::GET_DATA => out.put_nullable(node.data.as_deref()),
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let names =
-                    descendants().map(|child| &child[key(path).len() + 1..]).filter(|name| !name.contains(&b'/'));
+                let names = descendants.map(|child| &child[key(path).len() + 1..]).filter(|name| !name.contains(&b'/'));
                 let names: Vec<&[u8]> = names.collect();
                 out.put_i32(names.len() as i32);
                 names.iter().for_each(|name| out.put_bytes(name));
             }
             op::GET_ACL if acl::allows(&node.acl, perm::ADMIN, ids) => out.extend_from_slice(&node.acl),
             op::GET_ACL => acl::write_masked(&node.acl, out),
-            op::GET_ALL_CHILDREN_NUMBER => out.put_i32(descendants().count() as i32),
+            op::GET_ALL_CHILDREN_NUMBER => out.put_i32(descendants.count() as i32),
             _ => {}
         }
         if !matches!(opcode, op::GET_CHILDREN | op::GET_ALL_CHILDREN_NUMBER) {
             node.stat().write(out);
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// The event that a watch set at `since_zxid` receives when it is restored at `zxid`. `exists` marks a watch on a missing

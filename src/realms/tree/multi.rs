@@ -1,5 +1,7 @@
 //! The multi operation: several changes applied atomically under one zxid, with ZooKeeper's result format.
 
+use std::cmp::Ordering;
+
 use super::Tree;
 use super::acl;
 use super::apply::RequestContext;
@@ -12,12 +14,14 @@ use crate::Effects;
 use crate::level::LIMITS_LEVEL;
 
 /// The progress of a multi.
+#[derive(Default)]
 pub struct MultiState {
-    /// The number of record bytes already executed. `count` is the number of parts in them.
+    /// The number of bytes of the request record that have been executed.
     pub(super) offset: usize,
+    /// The number of parts that have been executed.
     count: i32,
     /// The index, error code and path of the part that failed.
-    failed: Option<(i32, i32, Vec<u8>)>,
+    failure: Option<(i32, i32, Vec<u8>)>,
     /// The offset of the multi's results in the reply. `events_offset` is the offset of its events in the changes.
     results_offset: usize,
     events_offset: usize,
@@ -37,15 +41,7 @@ impl Tree {
         effects.reply.put_i32(code::OK);
         let (results_offset, events_offset) = (effects.reply.len(), effects.changes.len());
         self.store.begin_txn();
-        self.task = Task::Multi(MultiState {
-            offset: 0,
-            count: 0,
-            failed: None,
-            results_offset,
-            events_offset,
-            deletion: SubtreeDeletion::default(),
-            work: 0,
-        });
+        self.task = Task::Multi(MultiState { results_offset, events_offset, ..MultiState::default() });
     }
 
     /// Executes as many parts as the turn allows. Returns true when the multi has finished.
@@ -57,17 +53,17 @@ impl Tree {
         effects: &mut Effects,
     ) -> bool {
         let mut parts = MultiOps::new(&record[multi.offset..]);
-        // Reads between turns also advance the work meter. Exclude them, because they differ between replicas.
+        // Queries between turns also advance the work meter. Exclude their work, because it differs between replicas.
         let start = self.store.work.read().wrapping_sub(multi.work);
         let is_limited = request.level >= LIMITS_LEVEL;
-        while multi.failed.is_none() {
-            // Finish counting quota usage first, so that each part sees the effect of the previous one.
+        while multi.failure.is_none() {
+            // Finish counting quota usage first, so that each part sees the effect of the previous part.
             if self.store.is_budget_exhausted() || !quota::count_step(&mut self.store) {
                 multi.work = self.store.work.since(start);
                 return false;
             }
             let Some(part) = parts.next() else { break };
-            let Ok(MultiOp::Change(change)) = part else { unreachable!("checked when it began") };
+            let Ok(MultiOp::Change(change)) = part else { unreachable!("`start_multi` has validated all parts") };
             if matches!(change, Change::DeleteTree(..)) {
                 // No later part can fail and roll back the last part, so a deletion there needs no cost limit.
                 multi.deletion.is_last = MultiOps::new(parts.rest()).next().is_none();
@@ -90,15 +86,15 @@ impl Tree {
                     write_header(opcode, code::OK, &mut effects.reply);
                     self.write_result(opcode, &result, &mut effects.reply);
                 }
-                Err(err) => multi.failed = Some((multi.count, err, change.path().unwrap_or_default().to_vec())),
+                Err(err) => multi.failure = Some((multi.count, err, change.path().unwrap_or_default().to_vec())),
             }
             multi.count += 1;
             multi.offset = record.len() - parts.rest().len();
         }
-        if !self.store.end_txn(multi.failed.is_some()) {
+        if !self.store.end_txn(multi.failure.is_some()) {
             return false;
         }
-        let Some((failed_index, err, path)) = &multi.failed else {
+        let Some((failed_index, err, path)) = &multi.failure else {
             write_end(&mut effects.reply);
             return true;
         };
@@ -117,10 +113,10 @@ pub(super) fn write_failed(count: i32, failed_index: i32, err: i32, path: &[u8],
     }
     out.put_i32(code::OK);
     for index in 0..count {
-        let err = match index {
-            _ if index < failed_index => code::OK,
-            _ if index == failed_index => err,
-            _ => code::RUNTIME_INCONSISTENCY,
+        let err = match index.cmp(&failed_index) {
+            Ordering::Less => code::OK,
+            Ordering::Equal => err,
+            Ordering::Greater => code::RUNTIME_INCONSISTENCY,
         };
         write_error(err, out);
     }

@@ -17,9 +17,10 @@ use super::jute::Stat;
 const FIXED_BYTES: usize = 68;
 
 /// The lifetime of a znode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NodeKind {
     /// Exists until a client deletes it.
+    #[default]
     Persistent,
     /// Exists until its session ends.
     Ephemeral { session: u64 },
@@ -44,7 +45,7 @@ impl NodeKind {
 pub struct Node<'a>(&'a [u8]);
 
 /// A mutable copy of a record's fields, without the data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeMeta {
     pub kind: NodeKind,
     /// The id of the znode's ACL in the ACL table.
@@ -153,29 +154,21 @@ impl NodeMeta {
     /// Encodes the record into `out`, replacing its contents.
     pub fn write(&self, data: Option<&[u8]>, out: &mut Vec<u8>) {
         out.clear();
-        let mut fixed = [0; FIXED_BYTES];
-        fixed[0] = match self.kind {
+        let mut header = [0; FIXED_BYTES];
+        header[0] = match self.kind {
             NodeKind::Persistent => 0,
             NodeKind::Ephemeral { .. } => 1,
             NodeKind::Container => 2,
             NodeKind::Ttl { .. } => 3,
         };
-        fixed[1] = data.is_none().into();
-        fixed[4..8].copy_from_slice(&self.acl.to_le_bytes());
-        for (offset, value) in [
-            (8, self.czxid),
-            (16, self.mzxid),
-            (24, self.pzxid),
-            (32, self.ctime),
-            (40, self.mtime),
-            (48, self.children_created),
-        ] {
-            fixed[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
-        }
-        fixed[56..60].copy_from_slice(&self.version.to_le_bytes());
-        fixed[60..64].copy_from_slice(&self.aversion.to_le_bytes());
-        fixed[64..68].copy_from_slice(&self.children.to_le_bytes());
-        out.extend_from_slice(&fixed);
+        header[1] = data.is_none().into();
+        header[4..8].copy_from_slice(&self.acl.to_le_bytes());
+        let words = [self.czxid, self.mzxid, self.pzxid, self.ctime, self.mtime, self.children_created];
+        header[8..56].copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        header[56..60].copy_from_slice(&self.version.to_le_bytes());
+        header[60..64].copy_from_slice(&self.aversion.to_le_bytes());
+        header[64..68].copy_from_slice(&self.children.to_le_bytes());
+        out.extend_from_slice(&header);
         match self.kind {
             NodeKind::Persistent | NodeKind::Container => {}
             NodeKind::Ephemeral { session } => out.extend_from_slice(&session.to_le_bytes()),

@@ -126,7 +126,6 @@ pub mod code {
     pub const RECONFIG_DISABLED: i32 = -123;
     pub const AUTH_REQUIRED: i32 = -124;
     pub const QUOTA_EXCEEDED: i32 = -125;
-    pub const THROTTLED: i32 = -127;
 }
 
 /// Whether a client's command can grow the tree, because it is or contains a create, `setData` or `setACL`.
@@ -205,7 +204,7 @@ pub enum Change<'a> {
 impl<'a> Change<'a> {
     /// Decodes the request record for an opcode. Returns `None` if the opcode is not a single write or check.
     pub fn read(opcode: i32, reader: &mut Reader<'a>) -> Result<Option<Change<'a>>> {
-        let versioned = |reader: &mut Reader<'a>| Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? });
+        let read_target = |reader: &mut Reader<'a>| Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? });
         Ok(Some(match opcode {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
                 Change::Create(Create {
@@ -217,17 +216,17 @@ impl<'a> Change<'a> {
                     ttl: if opcode == op::CREATE_TTL { reader.i64()? } else { -1 },
                 })
             }
-            op::DELETE => Change::Delete(versioned(reader)?),
+            op::DELETE => Change::Delete(read_target(reader)?),
             op::SET_DATA => {
                 Change::SetData(SetData { path: reader.bytes()?, data: reader.bytes()?, version: reader.i32()? })
             }
             op::SET_ACL => {
                 Change::SetAcl(SetAcl { path: reader.bytes()?, acl: reader.acl_vector()?, version: reader.i32()? })
             }
-            op::CHECK => Change::Check(versioned(reader)?),
-            op::CHECK_NOT_EXISTS => Change::CheckAbsent(versioned(reader)?),
-            op::CHECK_STAT => Change::CheckStat(versioned(reader)?, Stat::read(reader)?),
-            op::TRY_REMOVE => Change::TryDelete(versioned(reader)?),
+            op::CHECK => Change::Check(read_target(reader)?),
+            op::CHECK_NOT_EXISTS => Change::CheckAbsent(read_target(reader)?),
+            op::CHECK_STAT => Change::CheckStat(read_target(reader)?, Stat::read(reader)?),
+            op::TRY_REMOVE => Change::TryDelete(read_target(reader)?),
             op::REMOVE_RECURSIVE => Change::DeleteTree(reader.bytes()?, reader.i32()? as u32),
             _ => return Ok(None),
         }))
@@ -314,9 +313,9 @@ impl<'a> MultiOps<'a> {
 
     fn parse_next(&mut self) -> Result<Option<MultiOp<'a>>> {
         let opcode = self.reader.i32()?;
-        let done = self.reader.bool()?;
+        let is_done = self.reader.bool()?;
         self.reader.i32()?;
-        if done {
+        if is_done {
             return Ok(None);
         }
         let part = match opcode {

@@ -32,6 +32,13 @@ pub fn key_to_path(key: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&key[index + 1..]);
 }
 
+/// Like `key_to_path`, but allocates the path.
+pub fn key_to_new_path(key: &[u8]) -> Vec<u8> {
+    let mut path = Vec::new();
+    key_to_path(key, &mut path);
+    path
+}
+
 /// The prefix of the keys of a znode's children.
 pub fn children_prefix(path: &[u8]) -> Vec<u8> {
     [if is_root(path) { &[] } else { path }, &[0]].concat()
@@ -84,28 +91,13 @@ mod tests {
 
     #[test]
     fn legal_and_illegal_paths() {
-        for good in ["/", "/a", "/a/b.c", "/a/...", "/a/-", "/\u{e4}/\u{4e2d}", "/a b"] {
-            assert!(is_valid(good.as_bytes()), "{good:?}");
+        for path in ["/", "/a", "/a/b.c", "/a/...", "/a/-", "/\u{e4}/\u{4e2d}", "/a b"] {
+            assert!(is_valid(path.as_bytes()), "{path:?}");
         }
-        let bad = [
-            "",
-            "a",
-            "/a/",
-            "//",
-            "/a//b",
-            "/.",
-            "/a/..",
-            "/a/../b",
-            "/a\0",
-            "/a\u{1}",
-            "/\u{7f}",
-            "/\u{85}",
-            "/\u{e000}",
-            "/\u{fff0}",
-            "/\u{1f600}",
-        ];
-        for bad in bad {
-            assert!(!is_valid(bad.as_bytes()), "{bad:?}");
+        let malformed_paths = ["", "a", "/a/", "//", "/a//b", "/.", "/a/..", "/a/../b"];
+        let forbidden_characters = ["/a\0", "/a\u{1}", "/\u{7f}", "/\u{85}", "/\u{e000}", "/\u{fff0}", "/\u{1f600}"];
+        for path in malformed_paths.into_iter().chain(forbidden_characters) {
+            assert!(!is_valid(path.as_bytes()), "{path:?}");
         }
         assert!(!is_valid(b"/\xff"));
     }
@@ -114,11 +106,9 @@ mod tests {
     fn keys_round_trip_and_keep_children_together() {
         let mut keys = Vec::new();
         for path in ["/", "/a", "/a/b", "/a/b/c", "/a-b", "/a-b/c", "/a/c"] {
-            let (mut key, mut decoded) = (Vec::new(), Vec::new());
-            key.resize(path.len(), 1);
+            let mut key = vec![1; path.len()];
             fill_key(path.as_bytes(), &mut key);
-            key_to_path(&key, &mut decoded);
-            assert_eq!(decoded, path.as_bytes());
+            assert_eq!(key_to_new_path(&key), path.as_bytes());
             keys.push(key);
         }
         keys.sort();

@@ -13,8 +13,8 @@ use super::{Tree, keeper, multi, paths, work};
 use crate::{BYTES_PER_VISIT, QueryCursor};
 
 /// The record of the query `internal_op::PRECHECK`. `level` is the feature level in force.
-pub fn encode_record(level: u16, code: i32, record: &[u8]) -> Vec<u8> {
-    [&i32::from(level).to_be_bytes(), &code.to_be_bytes(), record].concat()
+pub fn encode_record(level: u16, opcode: i32, record: &[u8]) -> Vec<u8> {
+    [&i32::from(level).to_be_bytes(), &opcode.to_be_bytes(), record].concat()
 }
 
 pub(super) fn decode_record(record: &[u8]) -> Result<(u16, i32, &[u8]), DecodeError> {
@@ -44,17 +44,17 @@ impl Tree {
         session: u64,
         ids: AuthIds<'_>,
         record: &[u8],
-        position: &mut QueryCursor,
+        cursor: &mut QueryCursor,
         budget: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
-        let (level, code, record) = decode_record(record)?;
+        let (level, opcode, record) = decode_record(record)?;
         let request = RequestContext { ids, session, level, zxid: self.zxid, wall_ms: 0, ticks: Nanos(0) };
-        let (result, path) = match code {
-            op::MULTI => return self.precheck_multi(&request, record, position, budget, out),
+        let (result, path) = match opcode {
+            op::MULTI => return self.precheck_multi(&request, record, cursor, budget, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
-                let change = Change::read(code, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(code))?;
+                let change = Change::read(opcode, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(opcode))?;
                 (self.check_change(&request, &change), change.path())
             }
         };
@@ -69,16 +69,16 @@ impl Tree {
         Ok(true)
     }
 
-    /// Like `precheck`, for a multi. `position.bytes` accumulates the work done so far.
+    /// Like `precheck`, for a multi. `cursor.bytes` accumulates the work done so far.
     fn precheck_multi(
         &self,
         request: &RequestContext<'_>,
         record: &[u8],
-        position: &mut QueryCursor,
+        cursor: &mut QueryCursor,
         budget: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
-        let (start, mut parts) = (position.start + 12, MultiOps::new(&record[position.part..]));
+        let (start, mut parts) = (cursor.start + 12, MultiOps::new(&record[cursor.part..]));
         if out.len() == start {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
@@ -86,7 +86,7 @@ impl Tree {
         while let Some(part) = parts.next() {
             let MultiOp::Change(change) = part? else { return Err(DecodeError::BadMultiOp(op::GET_DATA)) };
             let work_before = self.store.work.read();
-            let result = match position.bytes > work::MULTI_MAX {
+            let result = match cursor.bytes > work::MULTI_MAX {
                 true => Err(code::BAD_ARGUMENTS),
                 false => self.check_change(request, &change),
             };
@@ -97,22 +97,17 @@ impl Tree {
                     return Ok(true);
                 }
                 Err(err) => {
-                    let (failed_index, remaining) = (position.count as i32, parts.count());
+                    let (failed_index, remaining) = (cursor.count as i32, parts.count());
                     *budget = budget.saturating_sub(remaining / 8);
                     out.truncate(start + 8);
-                    multi::write_failed(
-                        failed_index + 1 + remaining as i32,
-                        failed_index,
-                        err,
-                        change.path().unwrap_or_default(),
-                        out,
-                    );
+                    let part_count = failed_index + 1 + remaining as i32;
+                    multi::write_failed(part_count, failed_index, err, change.path().unwrap_or_default(), out);
                     return Ok(true);
                 }
             }
-            position.count += 1;
-            position.part = record.len() - parts.rest().len();
-            position.bytes += self.store.work.since(work_before);
+            cursor.count += 1;
+            cursor.part = record.len() - parts.rest().len();
+            cursor.bytes += self.store.work.since(work_before);
             *budget = budget.saturating_sub(1 + self.store.work.visits_since(work_before));
             if *budget == 0 || self.store.tables[table::NODES].should_pause() {
                 *budget = 0;
@@ -128,12 +123,12 @@ impl Tree {
     fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
         let check_permission =
             |path, perms| self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true);
-        let check_acl = |list| acl::normalize(list, request.ids, request.level, &mut Vec::new());
+        let validate_acl = |acl| acl::normalize(acl, request.ids, request.level, &mut Vec::new());
         let path = change.path().unwrap_or_default();
         match change {
             Change::Create(create) => {
                 let (.., parent) = self.validate_create(request, create)?;
-                check_acl(create.acl).and_then(|()| check_permission(parent, perm::CREATE))
+                validate_acl(create.acl).and_then(|()| check_permission(parent, perm::CREATE))
             }
             Change::Delete(delete) => self.check_delete(request, delete).map(|_| true),
             Change::TryDelete(delete) => match self.check_delete(request, delete) {
@@ -142,15 +137,14 @@ impl Tree {
             },
             _ if !paths::is_valid(path) => Err(code::BAD_ARGUMENTS),
             Change::SetData(_) => check_permission(path, perm::WRITE),
-            Change::SetAcl(set) => check_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN)),
+            Change::SetAcl(set) => validate_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN)),
             Change::Check(check) => self.check(request, check).map(|_| false),
             Change::CheckAbsent(check) => keeper::check_not_exists_result(self.check(request, check)).map(|()| false),
             Change::CheckStat(check, stat) => self.check_stat(request, check, stat).map(|_| false),
             Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS),
             Change::DeleteTree(..) => {
-                match check_permission(paths::split(path).0, perm::DELETE)
-                    .and_then(|_| check_permission(path, perm::DELETE))
-                {
+                let parent_result = check_permission(paths::split(path).0, perm::DELETE);
+                match parent_result.and_then(|_| check_permission(path, perm::DELETE)) {
                     Err(code::NO_NODE) => Ok(false),
                     result => result,
                 }

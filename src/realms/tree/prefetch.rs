@@ -39,29 +39,24 @@ impl Tree {
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) {
         let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
-        let mut prefetch_with_parent =
-            |path: &[u8]| [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher));
         let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
         let session = match command.envelope.kind {
             kind::CLOSE_SESSION => command.envelope.session,
             kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
-            kind::REAP => return prefetch_with_parent(payload),
+            kind::REAP => return prefetch_with_parent(payload, prefetcher),
             kind if i32::from(kind) == op::MULTI => {
                 // Skip the parts that the multi in progress has executed. If `command` is a later multi in the log, this offset
                 // is wrong, but that only makes the prefetch less effective.
-                let done = if let Some(Execution { task: Task::Multi(multi), .. }) = &self.execution {
-                    multi.offset
-                } else {
-                    0
+                let offset = match &self.execution {
+                    Some(Execution { task: Task::Multi(multi), .. }) => multi.offset,
+                    _ => 0,
                 };
-                return MultiOps::new(record.get(done..).unwrap_or_default())
-                    .take(PREFETCH_NODES_MAX)
-                    .filter_map(|part| part.ok()?.path())
-                    .for_each(prefetch_with_parent);
+                return prefetch_write(op::MULTI, record.get(offset..).unwrap_or_default(), prefetcher);
             }
-            _ => return first_path(record).into_iter().for_each(prefetch_with_parent),
+            kind => return prefetch_write(kind.into(), record, prefetcher),
         };
-        self.store.ephemerals_of(session, b"").take(PREFETCH_NODES_MAX).for_each(prefetch_with_parent);
+        let ephemerals = self.store.ephemerals_of(session, b"").take(PREFETCH_NODES_MAX);
+        ephemerals.for_each(|path| prefetch_with_parent(path, prefetcher));
     }
 
     pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) {
@@ -71,32 +66,18 @@ impl Tree {
         if matches!(opcode, Ok(internal_op::PRECHECK))
             && let Ok((_, opcode, record)) = precheck::decode_record(record)
         {
-            let prefetch_with_parent =
-                |path: &[u8]| [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher));
-            return match opcode {
-                op::MULTI => MultiOps::new(record)
-                    .take(PREFETCH_NODES_MAX)
-                    .filter_map(|part| part.ok()?.path())
-                    .for_each(prefetch_with_parent),
-                _ => first_path(record).into_iter().for_each(prefetch_with_parent),
-            };
+            return prefetch_write(opcode, record, prefetcher);
         }
         if matches!(opcode, Ok(op::MULTI_READ | internal_op::KEEPER_MULTI_READ)) {
-            return MultiOps::new(record)
-                .take(PREFETCH_NODES_MAX)
-                .filter_map(|part| part.ok()?.path())
-                .for_each(|path| prefetch_node(path, prefetcher));
+            return multi_paths(record).for_each(|path| prefetch_node(path, prefetcher));
         }
         let Some(path) = first_path(record) else { return };
         prefetch_node(path, prefetcher);
         if matches!(opcode, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA)) {
             let [from, end] = [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
             // Prefetch only the start of the listing. A long listing continues on a read view.
-            let nodes = &self.store.tables[table::NODES];
-            prefetcher.add_range(
-                ScanRange { from: &from, end: Some(&end), reverse: false },
-                2 * nodes.visit_limit(PREFETCH_NODES_MAX),
-            );
+            let node_count = 2 * self.store.tables[table::NODES].visit_limit(PREFETCH_NODES_MAX);
+            prefetcher.add_range(ScanRange { from: &from, end: Some(&end), reverse: false }, node_count);
         }
     }
 
@@ -109,6 +90,24 @@ impl Tree {
     pub(super) fn query_record(query: &[u8]) -> Option<&[u8]> {
         AuthIds::take(query.get(8..)?)?.1.get(4..)
     }
+}
+
+/// Prefetches the znodes that a write names, and their parents.
+fn prefetch_write(opcode: i32, record: &[u8], prefetcher: &mut LeafPrefetcher<'_>) {
+    if opcode == op::MULTI {
+        multi_paths(record).for_each(|path| prefetch_with_parent(path, prefetcher));
+    } else if let Some(path) = first_path(record) {
+        prefetch_with_parent(path, prefetcher);
+    }
+}
+
+fn prefetch_with_parent(path: &[u8], prefetcher: &mut LeafPrefetcher<'_>) {
+    prefetch_node(path, prefetcher);
+    prefetch_node(paths::split(path).0, prefetcher);
+}
+
+fn multi_paths(record: &[u8]) -> impl Iterator<Item = &[u8]> {
+    MultiOps::new(record).take(PREFETCH_NODES_MAX).filter_map(|part| part.ok()?.path())
 }
 
 fn prefetch_node(path: &[u8], prefetcher: &mut LeafPrefetcher<'_>) {

@@ -72,12 +72,12 @@ pub fn node_path(path: &[u8], name: &[u8]) -> Vec<u8> {
 
 /// The nearest path at or above `path` that has a quota.
 fn nearest_quota_root<'a>(store: &Store, path: &'a [u8]) -> Option<&'a [u8]> {
-    if store.quotas().is_empty() {
+    if store.quotas.is_empty() {
         return None;
     }
     let mut ancestor = path;
     while !ancestor.is_empty() {
-        if store.quotas().contains(ancestor) {
+        if store.quotas.contains(ancestor) {
             return Some(ancestor);
         }
         ancestor = paths::split(ancestor).0;
@@ -99,7 +99,7 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     let (Some(limits), Some(stats)) = (read_stats(LIMITS_NODE), read_stats(STATS_NODE)) else {
         return Ok(());
     };
-    let exceeds = |delta: i64, used: i64, limit: i64| delta != 0 && limit > -1 && used.wrapping_add(delta) > limit;
+    let exceeds = |delta: i64, usage: i64, limit: i64| delta != 0 && limit > -1 && usage.wrapping_add(delta) > limit;
     if exceeds(count, stats.count, limits.count_hard_limit) || exceeds(bytes, stats.bytes, limits.byte_hard_limit) {
         return Err(code::QUOTA_EXCEEDED);
     }
@@ -118,7 +118,7 @@ pub struct UsageScan {
 /// another turn.
 pub fn count_step(store: &mut Store) -> bool {
     let Some(mut scan) = store.usage_scan.take() else { return true };
-    let target = target_path(&scan.stats_path, STATS_NODE).expect("only such nodes are counted for");
+    let target = target_path(&scan.stats_path, STATS_NODE).expect("only a stats znode starts a scan");
     let mut visits = NODES_PER_TURN;
     if !store.count_descendants(target, &mut scan.cursor, &mut visits) {
         store.spend(usize::MAX);
@@ -158,7 +158,7 @@ fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
 }
 
 fn write_stats(store: &mut Store, path: &[u8], usage: &QuotaStats) {
-    let meta = store.node(path).expect("the stats node is there").meta();
+    let meta = store.node(path).expect("the stats znode exists").meta();
     store.put(path, &meta, Some(&usage.encode()));
 }
 
@@ -168,10 +168,10 @@ mod tests {
 
     #[test]
     fn limits_use_the_format_of_zookeeper() {
-        let hard = QuotaStats { count: 5, bytes: -1, count_hard_limit: 10, byte_hard_limit: 20 };
+        let limits = QuotaStats { count: 5, bytes: -1, count_hard_limit: 10, byte_hard_limit: 20 };
         let text = b"count=5,bytes=-1=;byteHardLimit=20;countHardLimit=10";
-        assert_eq!(hard.encode(), text);
-        assert_eq!(QuotaStats::parse(text), hard);
+        assert_eq!(limits.encode(), text);
+        assert_eq!(QuotaStats::parse(text), limits);
         assert_eq!(QuotaStats::parse(b"bytes=,count=x").bytes, -1);
     }
 

@@ -8,13 +8,13 @@
 //! missed event, or 0. A `NO_AUTH` response includes the denied path (see `acl::append_denied_path`).
 
 use super::acl::{self, AuthIds, perm};
-use super::jute::{DecodeError, Reader, Write, strings};
+use super::jute::{Reader, Write, strings};
 use super::keeper::ListRequest;
 use super::multi::{write_end, write_error, write_header};
 use super::node::{Node, NodeMeta};
 use super::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 use super::store::table;
-use super::{Tree, config, paths, session};
+use super::{Tree, config, session};
 use crate::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
 
 /// Types of events on the wire.
@@ -52,7 +52,7 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// one full listing takes.
 const SCANNED_MAX: u64 = 500_000;
 
-/// A query, before it is encoded.
+/// A query before it is encoded.
 pub struct Query<'a> {
     pub session: u64,
     /// The result of `AuthIdSet::bytes`.
@@ -70,144 +70,100 @@ impl Query<'_> {
     }
 }
 
-/// Why a query failed: an error code, or a malformed record.
-enum QueryError {
-    Code(i32),
-    Malformed,
-}
-
-impl From<DecodeError> for QueryError {
-    fn from(_: DecodeError) -> QueryError {
-        QueryError::Malformed
-    }
-}
-
-impl From<i32> for QueryError {
-    fn from(code: i32) -> QueryError {
-        QueryError::Code(code)
-    }
-}
-
-type QueryResult = Result<(), QueryError>;
-
 impl Tree {
     pub(super) fn execute_query(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let start_len = out.len();
-        let start = budget.resume.as_ref().map_or(start_len, |cursor| cursor.start);
-        if budget.resume.is_none() {
+        let mut cursor = budget.resume.take().unwrap_or_else(|| {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
-        }
-        let reserved = budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
-        budget.visits -= reserved;
+            QueryCursor { start: start_len, ..QueryCursor::default() }
+        });
+        let start = cursor.start;
+        let reserved_visits = budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
+        budget.visits -= reserved_visits;
         let work_start = self.store.work.read();
-        let mut result = self.try_execute_query(query, budget, start, out);
-        if !matches!(result, Ok(Progress::Pending)) {
-            budget.visits += reserved;
+        let mut result = self.try_execute_query(query, &mut cursor, &mut budget.visits, out);
+        if result != Ok(false) {
+            budget.visits += reserved_visits;
         }
         if out.len() - start > RESPONSE_BYTES_MAX {
-            result = Err(code::SYSTEM_ERROR.into());
+            result = Err(code::SYSTEM_ERROR);
         }
         budget.spend(QUERY_BASE_VISITS + self.store.work.visits_since(work_start), out.len().saturating_sub(start_len));
         let error_code = match result {
-            Ok(progress) => return progress,
-            Err(QueryError::Code(code)) => code,
-            Err(QueryError::Malformed) => code::MARSHALLING_ERROR,
+            Ok(true) => return Progress::Done,
+            Ok(false) => {
+                budget.resume = Some(cursor);
+                return Progress::Pending;
+            }
+            Err(code) => code,
         };
-        budget.resume = None;
         out.truncate(start + 8);
         out.put_i32(error_code);
         if error_code == code::NO_AUTH {
             // Every record that can be denied starts with its path, after the session, the ids and the opcode.
-            let record = query.get(8..).and_then(AuthIds::take).and_then(|(_, rest)| rest.get(4..));
-            let path = record.and_then(|record| Reader::new(record).bytes().ok().flatten());
+            let path = Tree::query_record(query).and_then(|record| Reader::new(record).bytes().ok().flatten());
             acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Progress::Done
     }
 
-    /// Runs a query, or resumes it from `budget`. The response begins at offset `start` of `out`.
+    /// Runs a query, or resumes it from `cursor`. Returns false if it needs another turn.
     fn try_execute_query(
         &self,
         query: &[u8],
-        budget: &mut QueryBudget,
-        start: usize,
+        cursor: &mut QueryCursor,
+        visits: &mut usize,
         out: &mut Vec<u8>,
-    ) -> Result<Progress, QueryError> {
-        let (session, rest) = query.split_first_chunk::<8>().ok_or(QueryError::Malformed)?;
-        let (ids, rest) = AuthIds::take(rest).ok_or(QueryError::Malformed)?;
-        let mut reader = Reader::new(rest);
+    ) -> Result<bool, i32> {
+        let (session, rest) = query.split_first_chunk::<8>().ok_or(code::MARSHALLING_ERROR)?;
+        let (ids, rest) = AuthIds::take(rest).ok_or(code::MARSHALLING_ERROR)?;
+        let (session, mut reader) = (u64::from_be_bytes(*session), Reader::new(rest));
         let opcode = reader.i32()?;
         match opcode {
             op::EXISTS => {
-                let path = required_path(WatchedPath::read(&mut reader)?)?;
+                let path = read_watched_path(&mut reader)?;
                 if path.contains(&0) {
-                    return Err(code::BAD_ARGUMENTS.into());
+                    return Err(code::BAD_ARGUMENTS);
                 }
                 self.authorized_node(path, perm::READ, ids)?.stat().write(out);
             }
-            op::GET_DATA => self.get_data(required_path(WatchedPath::read(&mut reader)?)?, ids, out)?,
+            op::GET_DATA => self.get_data(read_watched_path(&mut reader)?, ids, out)?,
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let path = required_path(WatchedPath::read(&mut reader)?)?;
-                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                let Some(node) = self.get_children(path, ids, cursor, &mut budget.visits, out)? else {
-                    return Ok(Progress::Pending);
-                };
+                let path = read_watched_path(&mut reader)?;
+                let Some(node) = self.get_children(path, ids, cursor, visits, out)? else { return Ok(false) };
                 if opcode == op::GET_CHILDREN2 {
                     node.stat().write(out);
                 }
             }
-            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(QueryError::Malformed)?, ids, out)?,
+            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out)?,
             op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.list(&ListRequest::read(opcode, &mut reader)?, ids, cursor, &mut budget.visits, out)? {
-                    return Ok(Progress::Pending);
-                }
+                return self.list(&ListRequest::read(opcode, &mut reader)?, ids, cursor, visits, out);
             }
             op::MULTI_READ | internal_op::KEEPER_MULTI_READ => {
-                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.multi_read(opcode, reader.rest(), ids, cursor, &mut budget.visits, out)? {
-                    return Ok(Progress::Pending);
-                }
+                return self.multi_read(opcode, reader.rest(), ids, cursor, visits, out);
             }
             op::GET_EPHEMERALS => {
-                let prefix = reader.bytes()?.unwrap_or_default();
-                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.get_ephemerals(u64::from_be_bytes(*session), prefix, cursor, &mut budget.visits, out) {
-                    return Ok(Progress::Pending);
-                }
+                return Ok(self.get_ephemerals(session, reader.bytes()?.unwrap_or_default(), cursor, visits, out));
             }
             op::GET_ALL_CHILDREN_NUMBER => {
-                let path = reader.bytes()?.ok_or(QueryError::Malformed)?;
+                let path = reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?;
                 self.authorized_node(path, perm::READ, ids)?;
-                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.store.count_descendants(path, cursor, &mut budget.visits) {
-                    return Ok(Progress::Pending);
+                if !self.store.count_descendants(path, cursor, visits) {
+                    return Ok(false);
                 }
                 // For the empty path, the count covers every path that starts with "/", including the root.
                 let root_count = u64::from(path.is_empty());
                 out.put_i32((cursor.count + root_count) as i32);
             }
-            op::SYNC => {
-                let path = reader.bytes()?;
-                out.put_nullable(path);
-            }
+            op::SYNC => out.put_nullable(reader.bytes()?),
             op::SET_WATCHES | op::SET_WATCHES2 => {
                 let start_len = out.len();
                 self.write_missed_events(opcode, &mut reader, ids, out)?;
-                budget.spend(out.len() - start_len, 0);
+                *visits = visits.saturating_sub(out.len() - start_len);
             }
-            internal_op::STATS => {
-                for value in self.stats() {
-                    out.extend_from_slice(&value.to_be_bytes());
-                }
-            }
-            internal_op::PRECHECK => {
-                let cursor = budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
-                if !self.precheck(u64::from_be_bytes(*session), ids, reader.rest(), cursor, &mut budget.visits, out)? {
-                    return Ok(Progress::Pending);
-                }
-            }
+            internal_op::STATS => out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened()),
+            internal_op::PRECHECK => return Ok(self.precheck(session, ids, reader.rest(), cursor, visits, out)?),
             internal_op::SECRET => out.extend_from_slice(self.secret()),
             internal_op::DUMP => self.dump(out),
             internal_op::CONFIG => {
@@ -216,10 +172,9 @@ impl Tree {
                 out.put_nullable(node.data());
                 node.stat().write(out);
             }
-            _ => return Err(code::UNIMPLEMENTED.into()),
+            _ => return Err(code::UNIMPLEMENTED),
         }
-        budget.resume = None;
-        Ok(Progress::Done)
+        Ok(true)
     }
 
     pub(super) fn authorized_node(&self, path: &[u8], perms: i32, ids: AuthIds<'_>) -> Result<Node<'_>, i32> {
@@ -274,10 +229,10 @@ impl Tree {
         cursor: &mut QueryCursor,
         visits: &mut usize,
         out: &mut Vec<u8>,
-    ) -> Result<bool, QueryError> {
+    ) -> Result<bool, i32> {
         let is_first_turn = cursor.part == 0 && cursor.key.is_empty();
         if is_first_turn && !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
-            return Err(QueryError::Malformed);
+            return Err(code::MARSHALLING_ERROR);
         }
         let mut parts = MultiOps::new(&record[cursor.part..]);
         loop {
@@ -288,13 +243,13 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let part = part?;
             if cursor.key.is_empty() {
-                if cursor.scanned > SCANNED_MAX.max(3 * self.store.tables[table::NODES].len()) {
-                    return Err(code::SYSTEM_ERROR.into());
+                if cursor.scanned_records > SCANNED_MAX.max(3 * self.store.tables[table::NODES].len()) {
+                    return Err(code::SYSTEM_ERROR);
                 }
                 cursor.part_start = start_len - cursor.start;
                 write_header(part.opcode(), code::OK, out);
             }
-            let path = part.path().ok_or(QueryError::Malformed)?;
+            let path = part.path().ok_or(code::MARSHALLING_ERROR)?;
             let is_done = match part {
                 MultiOp::GetData(_) => self.get_data(path, ids, out).map(|()| true),
                 MultiOp::Exists(_) => {
@@ -302,7 +257,7 @@ impl Tree {
                 }
                 MultiOp::GetChildren(_) => self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some()),
                 MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out),
-                MultiOp::Change(_) => return Err(QueryError::Malformed),
+                MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR),
             };
             match is_done {
                 Ok(true) => {}
@@ -318,7 +273,8 @@ impl Tree {
                     }
                 }
             }
-            (cursor.part, cursor.pass) = (record.len() - parts.rest().len(), 0);
+            cursor.part = record.len() - parts.rest().len();
+            cursor.pass = 0;
             cursor.key.clear();
             let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
             *visits = visits.saturating_sub(1 + copy_cost + self.store.work.visits_since(work_start));
@@ -347,8 +303,8 @@ impl Tree {
         if cursor.key.is_empty() {
             out.put_i32(0);
         }
-        let last = std::mem::take(&mut cursor.key);
-        for path in self.store.ephemerals_of(session, &last) {
+        let last_path = std::mem::take(&mut cursor.key);
+        for path in self.store.ephemerals_of(session, &last_path) {
             if matches_all || path.starts_with(prefix) {
                 out.put_bytes(path);
                 cursor.count += 1;
@@ -372,67 +328,60 @@ impl Tree {
         reader: &mut Reader<'_>,
         ids: AuthIds<'_>,
         out: &mut Vec<u8>,
-    ) -> QueryResult {
+    ) -> Result<(), i32> {
         let since_zxid = reader.i64()?;
-        let (data, exist, child) = (reader.string_vector()?, reader.string_vector()?, reader.string_vector()?);
-        let persistent = match opcode {
+        let (data_watches, exist_watches, child_watches) =
+            (reader.string_vector()?, reader.string_vector()?, reader.string_vector()?);
+        let persistent_watches = match opcode {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
         let is_paged = self.store.tables[table::NODES].evicted_count() > 0;
-        let heads = is_paged.then(|| self.store.node_metas([data, exist, child].into_iter().flat_map(strings)));
-        let header = |path| heads.as_ref().map_or_else(|| self.node_meta(path).ok(), |heads| heads.get(path).copied());
+        let metas = is_paged
+            .then(|| self.store.node_metas([data_watches, exist_watches, child_watches].into_iter().flat_map(strings)));
+        let find_meta =
+            |path| metas.as_ref().map_or_else(|| self.node_meta(path).ok(), |metas| metas.get(path).copied());
         let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
             Ok(()) => event,
             Err(_) => event::NONE,
         };
-        for path in strings(data) {
-            out.push(match header(path) {
-                None => event::DELETED,
-                Some(node) if node.mzxid as i64 > since_zxid => visible_event(&node, event::DATA_CHANGED),
-                Some(_) => event::NONE,
-            });
-        }
-        for path in strings(exist) {
-            out.push(header(path).map_or(event::NONE, |node| visible_event(&node, event::CREATED)));
-        }
-        for path in strings(child) {
-            out.push(match header(path) {
-                None => event::DELETED,
-                Some(node) if node.pzxid as i64 > since_zxid => visible_event(&node, event::CHILDREN_CHANGED),
-                Some(_) => event::NONE,
-            });
-        }
-        out.extend(persistent.into_iter().flat_map(strings).map(|_| event::NONE));
+        out.extend(strings(data_watches).map(|path| match find_meta(path) {
+            None => event::DELETED,
+            Some(node) if node.mzxid as i64 > since_zxid => visible_event(&node, event::DATA_CHANGED),
+            Some(_) => event::NONE,
+        }));
+        out.extend(
+            strings(exist_watches)
+                .map(|path| find_meta(path).map_or(event::NONE, |node| visible_event(&node, event::CREATED))),
+        );
+        out.extend(strings(child_watches).map(|path| match find_meta(path) {
+            None => event::DELETED,
+            Some(node) if node.pzxid as i64 > since_zxid => visible_event(&node, event::CHILDREN_CHANGED),
+            Some(_) => event::NONE,
+        }));
+        out.extend(persistent_watches.into_iter().flat_map(strings).map(|_| event::NONE));
         Ok(())
     }
 
     fn dump(&self, out: &mut Vec<u8>) {
         use std::io::Write;
-        let mut text = Vec::new();
-        let _ = writeln!(text, "SessionTracker dump:\nGlobal Sessions({}):", self.sessions.len());
+        let _ = writeln!(out, "SessionTracker dump:\nGlobal Sessions({}):", self.sessions.len());
         for id in session::ids(&self.store.tables[table::SESSIONS]) {
-            let timeout = self.sessions.get(id).map_or(0, |session| session.timeout_ms);
-            let _ = writeln!(text, "0x{id:x}\t{timeout}ms");
+            let timeout_ms = self.sessions.get(id).map_or(0, |session| session.timeout_ms);
+            let _ = writeln!(out, "0x{id:x}\t{timeout_ms}ms");
         }
-        let _ = writeln!(
-            text,
-            "ephemeral nodes dump:\nSessions with Ephemerals ({}):",
-            self.store.ephemeral_owners().count()
-        );
+        let owner_count = self.store.ephemeral_owners().count();
+        let _ = writeln!(out, "ephemeral nodes dump:\nSessions with Ephemerals ({owner_count}):");
         for (session, ephemerals) in self.store.ephemeral_owners() {
-            let _ = writeln!(text, "0x{session:x}:");
+            let _ = writeln!(out, "0x{session:x}:");
             for path in ephemerals {
-                let _ = writeln!(text, "\t{}", String::from_utf8_lossy(path));
+                let _ = writeln!(out, "\t{}", String::from_utf8_lossy(path));
             }
         }
-        out.extend_from_slice(&text);
     }
 }
 
-/// The path of a read. As in ZooKeeper, a null path is a marshalling error.
-fn required_path<'a>(read: WatchedPath<'a>) -> Result<&'a [u8], QueryError> {
-    let path = read.path.ok_or(QueryError::Malformed)?;
-    debug_assert!(paths::is_root(path) || !path.is_empty());
-    Ok(path)
+/// Decodes a `WatchedPath` and returns its path. As in ZooKeeper, a null path is a marshalling error.
+fn read_watched_path<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], i32> {
+    WatchedPath::read(reader)?.path.ok_or(code::MARSHALLING_ERROR)
 }

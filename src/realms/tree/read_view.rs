@@ -30,23 +30,20 @@ impl Tree {
     /// Returns a view on which to run this query, or `None` if the operation cannot run on a view.
     pub fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
         let (_, rest) = AuthIds::take(query.get(8..)?)?;
-        match Reader::new(rest).i32().ok()? {
+        let can_use_view = matches!(
+            Reader::new(rest).i32().ok()?,
             op::GET_CHILDREN
-            | op::GET_CHILDREN2
-            | op::GET_ALL_CHILDREN_NUMBER
-            | op::MULTI_READ
-            | op::FILTERED_LIST
-            | op::LIST_WITH_DATA
-            | op::LIST_RECURSIVE
-            | internal_op::KEEPER_MULTI_READ => {
-                Some(Arc::new(ReadView { tree: Tree::from_store(self.store.view(), self.zxid), visits_per_turn }))
-            }
-            _ => None,
-        }
+                | op::GET_CHILDREN2
+                | op::GET_ALL_CHILDREN_NUMBER
+                | op::MULTI_READ
+                | op::FILTERED_LIST
+                | op::LIST_WITH_DATA
+                | op::LIST_RECURSIVE
+                | internal_op::KEEPER_MULTI_READ
+        );
+        can_use_view.then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
     }
-}
 
-impl Tree {
     /// Returns a view for the admin pages, which ignore ACLs.
     pub fn admin_view(&self) -> ReadView {
         ReadView { tree: Tree::from_store(self.store.view(), self.zxid), visits_per_turn: 0 }

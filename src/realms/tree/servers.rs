@@ -17,18 +17,23 @@ pub struct ServerSpec {
     pub client: Option<(String, u16)>,
 }
 
+/// A server line that cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("{line}: {reason}")]
+pub struct InvalidServer {
+    line: String,
+    reason: &'static str,
+}
+
 const WILDCARD_HOST: &str = "0.0.0.0";
 
 impl ServerSpec {
     /// Parses one line. `key` is the text before the first `=`, such as `server.5`.
-    pub fn parse(key: &str, value: &str) -> Result<ServerSpec, String> {
-        let invalid = |reason: &str| format!("{key}={value}: {reason}");
+    pub fn parse(key: &str, value: &str) -> Result<ServerSpec, InvalidServer> {
+        let invalid = |reason| InvalidServer { line: format!("{key}={value}"), reason };
         let id = key.rsplit('.').next().and_then(|id| id.trim().parse::<u8>().ok()).filter(|id| *id > 0);
         let id = id.map(NodeId).ok_or_else(|| invalid("ids go from 1 to 255"))?;
-        let (peer, client) = match value.split_once(';') {
-            Some((peer, client)) => (peer, Some(client.trim())),
-            None => (value, None),
-        };
+        let (peer, client) = value.split_once(';').map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
         let first = peer.split('|').next().unwrap_or_default().trim();
         let format_error = || invalid("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
         let (host, ports) = match first.strip_prefix('[').and_then(|v6| v6.split_once("]:")) {
@@ -75,29 +80,20 @@ mod tests {
     #[test]
     fn all_forms_of_a_server_are_read() {
         let parse = |value| ServerSpec::parse("server.3", value).unwrap();
-        let plain = parse("zk3:2888:3888");
-        assert_eq!(
-            (plain.id, plain.address(), plain.is_voter, &plain.client),
-            (NodeId(3), "zk3:2888".into(), true, &None)
-        );
+        let server = parse("zk3:2888:3888");
+        assert_eq!((server.id, server.address()), (NodeId(3), "zk3:2888".into()));
+        assert!(server.is_voter && server.client.is_none());
         assert!(!parse("zk3:2888:3888:observer;2181").is_voter);
         assert_eq!(parse("zk3:2888:3888:participant;2181").client, Some(("0.0.0.0".into(), 2181)));
         assert_eq!(parse("zk3:2888:3888;10.0.0.3:2181").client, Some(("10.0.0.3".into(), 2181)));
         let multi_address = parse("[fd00::3]:2888:3888|zk3:2889:3889");
         assert_eq!(multi_address.address(), "[fd00::3]:2888");
         assert_eq!(ServerSpec::parse(" 7", "h:1:2").unwrap().id, NodeId(7), "a reconfig may leave the word out");
-        for (key, value) in [
-            ("server.0", "h:1:2"),
-            ("server.256", "h:1:2"),
-            ("server.x", "h:1:2"),
-            ("server.1", "h"),
-            ("server.1", "h:1"),
-            ("server.1", "h:1:2:leader"),
-            ("server.1", "h:1:x"),
-            ("server.1", "h:1:2;x"),
-            ("server.1", "h/h:1:2"),
-        ] {
-            assert!(ServerSpec::parse(key, value).is_err(), "{key}={value}");
+        for key in ["server.0", "server.256", "server.x"] {
+            assert!(ServerSpec::parse(key, "h:1:2").is_err(), "{key}");
+        }
+        for value in ["h", "h:1", "h:1:2:leader", "h:1:x", "h:1:2;x", "h/h:1:2"] {
+            assert!(ServerSpec::parse("server.1", value).is_err(), "{value}");
         }
     }
 }

@@ -13,7 +13,7 @@ pub struct Session {
     pub timeout_ms: u32,
     /// The only edge that may write for the session.
     pub owner: Origin,
-    /// The cluster time of the last handshake. The session cannot expire within one timeout of it.
+    /// The cluster time of the last handshake. The session cannot expire within one timeout of that time.
     pub handshake_at: Nanos,
     /// Whether the session's password is derived from the cluster's secret. Older and imported sessions use ZooKeeper's password
     /// scheme.
@@ -27,7 +27,7 @@ const RECORD_BYTES: usize = 20;
 #[derive(Default)]
 pub struct Sessions {
     by_id: ById<Session>,
-    timers: Timers,
+    pub(super) timers: Timers,
     /// The last id allocated, or 0.
     pub last_id: u64,
 }
@@ -88,27 +88,6 @@ impl Sessions {
         self.timers.remove(id);
         table.remove(&id.to_be_bytes());
         self.by_id.remove(&id).is_some()
-    }
-
-    pub fn touch(&mut self, id: u64, now: Nanos) -> bool {
-        self.timers.renew(id, now)
-    }
-
-    pub fn restart_timers(&mut self, now: Nanos) {
-        self.timers.restart_all(now);
-    }
-
-    pub fn poll_expired(&mut self, now: Nanos, limit: usize, expire: impl FnMut(u64)) {
-        self.timers.expire_due(now, limit, expire);
-    }
-
-    /// The session's expiry time. Valid only on the leader.
-    pub fn deadline(&self, id: u64) -> Option<Nanos> {
-        self.timers.remaining(id, Nanos(0))
-    }
-
-    pub fn next_deadline(&self) -> Nanos {
-        self.timers.next_deadline()
     }
 }
 

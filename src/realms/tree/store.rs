@@ -41,17 +41,17 @@ pub struct Store {
     pub tables: [Table; table::COUNT],
     /// The ephemeral paths of each session, by session id.
     ephemerals: BTreeMap<u64, BTreeSet<Vec<u8>>>,
-    ephemeral_count: u64,
-    /// Paths of containers and TTL nodes.
-    reapable: BTreeSet<Vec<u8>>,
+    pub ephemeral_count: u64,
+    /// The paths of container and TTL znodes.
+    pub reapable_paths: BTreeSet<Vec<u8>>,
     /// The paths that have a quota.
-    quotas: BTreeSet<Vec<u8>>,
+    pub quotas: BTreeSet<Vec<u8>>,
     acl_ids: BTreeMap<Vec<u8>, u32>,
     /// ACLs whose reference count was 0 at some point during this command.
     unused_acls: Vec<u32>,
     /// The undo log of the current multi, if any. It holds the previous record of each key that the multi has changed, or `None`
     /// if the key did not exist.
-    undo: Option<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
+    undo_log: Option<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     /// The unfinished usage count of a new quota, if any.
     pub usage_scan: Option<quota::UsageScan>,
     record_buf: Vec<u8>,
@@ -67,38 +67,23 @@ fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
     quorate_state::TableKey::new(key).expect("a path is checked before its znode is created")
 }
 
-/// Calls `f` with the key of a path, without touching the heap for ordinary paths.
-pub fn with_key<R>(path: &[u8], f: impl FnOnce(&[u8]) -> R) -> R {
+/// Calls `action` with the key of a path. A path of ordinary length needs no heap allocation.
+pub fn with_key<R>(path: &[u8], action: impl FnOnce(&[u8]) -> R) -> R {
     let mut stack_buf = [0; 256];
-    let mut heap_buf = Vec::new();
-    let key: &mut [u8] = match stack_buf.get_mut(..path.len().max(1)) {
-        Some(stack_buf) => stack_buf,
-        None => {
-            heap_buf.resize(path.len(), 0);
-            &mut heap_buf
-        }
-    };
-    paths::fill_key(path, key);
-    f(key)
+    if let Some(key) = stack_buf.get_mut(..path.len().max(1)) {
+        paths::fill_key(path, key);
+        return action(key);
+    }
+    let mut key = vec![0; path.len()];
+    paths::fill_key(path, &mut key);
+    action(&key)
 }
 
 impl Store {
     /// Creates a store that contains only the built-in znodes.
     pub fn with_builtin_nodes() -> Store {
         let mut store = Store::default();
-        let meta = |acl, children| NodeMeta {
-            kind: NodeKind::Persistent,
-            acl,
-            czxid: 0,
-            mzxid: 0,
-            pzxid: 0,
-            ctime: 0,
-            mtime: 0,
-            children_created: 0,
-            version: 0,
-            aversion: 0,
-            children,
-        };
+        let meta = |acl, children| NodeMeta { acl, children, ..NodeMeta::default() };
         store.put(b"/", &meta(OPEN_ACL, 1), Some(b""));
         store.put(b"/zookeeper", &meta(OPEN_ACL, 2), Some(b""));
         store.put(b"/zookeeper/quota", &meta(OPEN_ACL, 0), Some(b""));
@@ -121,7 +106,7 @@ impl Store {
         with_key(path, |key| self.tables[NODES].get(key)).map(Node::new)
     }
 
-    /// Looks up the metadata of many znodes. It visits them in key order, so it need not keep the leaves that it reads from the disk.
+    /// Looks up the metadata of many znodes. The lookups run in key order, so leaves from the disk can be freed early.
     pub fn node_metas<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], NodeMeta> {
         let (mut paths, mut view) = (Vec::from_iter(paths), self.view());
         paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
@@ -136,7 +121,7 @@ impl Store {
         match acl_id {
             OPEN_ACL => acl::OPEN,
             READ_ONLY_ACL => acl::READ_ONLY,
-            _ => &self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a node's list is in the table")[8..],
+            _ => &self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a znode's ACL is in the table")[8..],
         }
     }
 
@@ -160,31 +145,25 @@ impl Store {
 
     /// The id after the highest in use, or the lowest free id if the highest is `u32::MAX`.
     fn next_acl_id(&self) -> u32 {
-        let highest = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| decode_acl_id(&key));
-        let Some(highest) = highest else { return FIRST_CUSTOM_ACL };
-        if highest < u32::MAX {
-            return highest + 1;
+        let highest_id = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| decode_acl_id(&key));
+        let Some(highest_id) = highest_id else { return FIRST_CUSTOM_ACL };
+        if highest_id < u32::MAX {
+            return highest_id + 1;
         }
-        let mut candidate = FIRST_CUSTOM_ACL;
-        for (key, _) in self.tables[ACLS].ascend(Bound::Unbounded) {
-            if decode_acl_id(&key) != candidate {
-                break;
-            }
-            candidate += 1;
-        }
-        candidate
+        let is_free = |acl_id: &u32| !self.tables[ACLS].contains(&acl_id.to_be_bytes());
+        (FIRST_CUSTOM_ACL..u32::MAX).find(is_free).expect("fewer than four billion ACLs fit into a table")
     }
 
-    fn update_acl_refs(&mut self, acl_id: u32, increment: bool) {
+    fn update_acl_refs(&mut self, acl_id: u32, is_added: bool) {
         if acl_id < FIRST_CUSTOM_ACL {
             return;
         }
-        let value = self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a node's list is in the table");
+        let value = self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a znode's ACL is in the table");
         self.spend(1 + value.len() / BYTES_PER_VISIT);
         self.work.add(value.len() as u64);
         let mut value = value.to_vec();
         let ref_count = u64::from_le_bytes(value[..8].try_into().unwrap());
-        let ref_count = if increment { ref_count + 1 } else { ref_count - 1 };
+        let ref_count = if is_added { ref_count + 1 } else { ref_count - 1 };
         if ref_count == 0 {
             self.unused_acls.push(acl_id);
         }
@@ -230,7 +209,7 @@ impl Store {
     fn record_undo(&mut self, key: &[u8]) {
         // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
-        if let Some(undo) = &mut self.undo
+        if let Some(undo) = &mut self.undo_log
             && !undo.contains_key(key)
         {
             let old = self.tables[NODES].get(key);
@@ -239,53 +218,48 @@ impl Store {
         }
     }
 
-    /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
-    pub fn put(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
+    /// Writes a znode's record without updating the indexes. Returns whether the znode existed.
+    fn write(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) -> bool {
         with_key(path, |key| {
-            let old = self.tables[NODES].get(key).map(Node::new);
-            let (existed, old_acl) = (old.is_some(), old.map(Node::acl));
             self.record_undo(key);
             meta.write(data, &mut self.record_buf);
-            self.tables[NODES].put(table_key(key), &self.record_buf);
-            if !existed {
-                self.add_to_indexes(path, meta.kind);
+            self.tables[NODES].put(table_key(key), &self.record_buf)
+        })
+    }
+
+    /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
+    pub fn put(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
+        let old_acl = with_key(path, |key| self.tables[NODES].get(key).map(|record| Node::new(record).acl()));
+        if !self.write(path, meta, data) {
+            self.add_to_indexes(path, meta.kind);
+        }
+        if old_acl != Some(meta.acl) {
+            self.update_acl_refs(meta.acl, true);
+            if let Some(old_acl) = old_acl {
+                self.update_acl_refs(old_acl, false);
             }
-            if old_acl != Some(meta.acl) {
-                self.update_acl_refs(meta.acl, true);
-                if let Some(old) = old_acl {
-                    self.update_acl_refs(old, false);
-                }
-            }
-        });
+        }
     }
 
     /// Inserts a znode that must not exist.
     pub fn insert(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
-        with_key(path, |key| {
-            self.record_undo(key);
-            meta.write(data, &mut self.record_buf);
-            let existed = self.tables[NODES].put(table_key(key), &self.record_buf);
-            assert!(!existed, "an insert found a node in its place");
-        });
+        let existed = self.write(path, meta, data);
+        assert!(!existed, "an insert found a node in its place");
         self.add_to_indexes(path, meta.kind);
         self.update_acl_refs(meta.acl, true);
     }
 
     /// Replaces an existing znode. Its kind and ACL must stay the same.
     pub fn replace(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
-        with_key(path, |key| {
-            self.record_undo(key);
-            meta.write(data, &mut self.record_buf);
-            let existed = self.tables[NODES].put(table_key(key), &self.record_buf);
-            assert!(existed, "a replacement found no node");
-        });
+        let existed = self.write(path, meta, data);
+        assert!(existed, "a replacement found no node");
     }
 
     /// Replaces the metadata of an existing znode and keeps its data.
     pub fn put_meta(&mut self, path: &[u8], meta: &NodeMeta) {
         with_key(path, |key| {
             self.record_undo(key);
-            let old = self.tables[NODES].get(key).expect("the node is there");
+            let old = self.tables[NODES].get(key).expect("the znode exists");
             self.work.add(old.len() as u64);
             meta.write(Node::new(old).data(), &mut self.record_buf);
             self.tables[NODES].put(table_key(key), &self.record_buf);
@@ -295,7 +269,7 @@ impl Store {
     pub fn remove(&mut self, path: &[u8]) {
         with_key(path, |key| {
             self.record_undo(key);
-            let node = Node::new(self.tables[NODES].get(key).expect("the node is there"));
+            let node = Node::new(self.tables[NODES].get(key).expect("the znode exists"));
             let (kind, acl) = (node.kind(), node.acl());
             self.tables[NODES].remove(key);
             self.remove_from_indexes(path, kind);
@@ -305,14 +279,14 @@ impl Store {
 
     /// Takes a session's ephemeral paths out of the index. Call `remove_ephemeral` for each to delete the znodes.
     pub fn take_ephemerals(&mut self, session: u64) -> BTreeSet<Vec<u8>> {
-        let owned = self.ephemerals.remove(&session).unwrap_or_default();
-        self.ephemeral_count -= owned.len() as u64;
-        owned
+        let paths = self.ephemerals.remove(&session).unwrap_or_default();
+        self.ephemeral_count -= paths.len() as u64;
+        paths
     }
 
     /// Deletes a znode returned by `take_ephemerals`. `acl` is the znode's ACL id. Must not be called during a multi.
     pub fn remove_ephemeral(&mut self, path: &[u8], acl: u32) {
-        assert!(self.undo.is_none(), "a session ends in the middle of a multi");
+        assert!(self.undo_log.is_none(), "a session ends in the middle of a multi");
         self.spend(1);
         let existed = with_key(path, |key| self.tables[NODES].remove(key));
         assert!(existed, "an ephemeral was listed and not there");
@@ -330,7 +304,7 @@ impl Store {
                 self.ephemeral_count += 1;
             }
             NodeKind::Container | NodeKind::Ttl { .. } => {
-                self.reapable.insert(path.to_vec());
+                self.reapable_paths.insert(path.to_vec());
             }
         }
         if let Some(path) = quota::limited_path(path) {
@@ -342,15 +316,15 @@ impl Store {
         match kind {
             NodeKind::Persistent => {}
             NodeKind::Ephemeral { session } => {
-                let owned = self.ephemerals.get_mut(&session).expect("ephemerals are listed by session");
-                owned.remove(path);
-                if owned.is_empty() {
+                let paths = self.ephemerals.get_mut(&session).expect("ephemerals are listed by session");
+                paths.remove(path);
+                if paths.is_empty() {
                     self.ephemerals.remove(&session);
                 }
                 self.ephemeral_count -= 1;
             }
             NodeKind::Container | NodeKind::Ttl { .. } => {
-                self.reapable.remove(path);
+                self.reapable_paths.remove(path);
             }
         }
         if let Some(path) = quota::limited_path(path) {
@@ -360,27 +334,27 @@ impl Store {
 
     /// Starts recording changes for a rollback.
     pub fn begin_txn(&mut self) {
-        self.undo = Some(BTreeMap::new());
+        self.undo_log = Some(BTreeMap::new());
     }
 
     /// Stops recording changes, because the multi can no longer fail.
     pub fn drop_undo(&mut self) {
-        self.undo = None;
+        self.undo_log = None;
     }
 
-    /// Commits the changes made since `begin_txn`, or undoes them if `rollback` is set. Returns false if it needs another turn.
-    pub fn end_txn(&mut self, rollback: bool) -> bool {
-        let Some(mut undo) = self.undo.take() else {
-            assert!(!rollback, "a multi failed after it had dropped its undo log");
+    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns false if it needs another turn.
+    pub fn end_txn(&mut self, is_rollback: bool) -> bool {
+        let Some(mut undo) = self.undo_log.take() else {
+            assert!(!is_rollback, "a multi failed after it had dropped its undo log");
             return true;
         };
         while let Some((key, old)) = undo.pop_first() {
-            if rollback {
+            if is_rollback {
                 self.spend(1 + old.as_ref().map_or(0, Vec::len) / BYTES_PER_VISIT);
                 self.restore(&key, old);
             }
             if self.is_budget_exhausted() {
-                self.undo = Some(undo);
+                self.undo_log = Some(undo);
                 return false;
             }
         }
@@ -388,9 +362,8 @@ impl Store {
     }
 
     fn restore(&mut self, key: &[u8], old: Option<Vec<u8>>) {
-        let mut path = Vec::new();
-        paths::key_to_path(key, &mut path);
-        let kind_and_acl = |record_buf: &[u8]| (Node::new(record_buf).kind(), Node::new(record_buf).acl());
+        let path = paths::key_to_new_path(key);
+        let kind_and_acl = |record: &[u8]| (Node::new(record).kind(), Node::new(record).acl());
         let new = self.tables[NODES].get(key).map(kind_and_acl);
         match &old {
             Some(old) => drop(self.tables[NODES].put(table_key(key), old)),
@@ -412,31 +385,19 @@ impl Store {
     /// A session's ephemeral paths after `after`, in order.
     pub fn ephemerals_of(&self, session: u64, after: &[u8]) -> impl Iterator<Item = &[u8]> {
         let range = (Bound::Excluded(after), Bound::Unbounded);
-        let owned = self.ephemerals.get(&session);
-        owned.into_iter().flat_map(move |owned| owned.range::<[u8], _>(range)).map(Vec::as_slice)
+        let paths = self.ephemerals.get(&session);
+        paths.into_iter().flat_map(move |paths| paths.range::<[u8], _>(range)).map(Vec::as_slice)
     }
 
     /// This session's ephemeral paths after `path`, followed by those of all later sessions.
     pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
-        let later = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
-        let later = later.flat_map(|(session, owned)| owned.iter().map(|path| (*session, path.as_slice())));
-        self.ephemerals_of(session, path).map(move |path| (session, path)).chain(later)
+        let later_paths = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
+        let later_paths = later_paths.flat_map(|(session, paths)| paths.iter().map(|path| (*session, path.as_slice())));
+        self.ephemerals_of(session, path).map(move |path| (session, path)).chain(later_paths)
     }
 
     pub fn ephemeral_owners(&self) -> impl Iterator<Item = (u64, &BTreeSet<Vec<u8>>)> {
         self.ephemerals.iter().map(|(&session, paths)| (session, paths))
-    }
-
-    pub fn ephemeral_count(&self) -> u64 {
-        self.ephemeral_count
-    }
-
-    pub fn reapable(&self) -> &BTreeSet<Vec<u8>> {
-        &self.reapable
-    }
-
-    pub fn quotas(&self) -> &BTreeSet<Vec<u8>> {
-        &self.quotas
     }
 
     /// Visits the znodes whose keys extend `prefix`, resuming from `cursor` and charging each to `visits`. Returns true when the
@@ -449,13 +410,13 @@ impl Store {
         mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
     ) -> bool {
         let from = if cursor.key.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&cursor.key[..]) };
-        for (key, record_buf) in self.tables[NODES].ascend(from) {
+        for (key, record) in self.tables[NODES].ascend(from) {
             if !key.starts_with(prefix) {
                 break;
             }
             if key.len() > prefix.len().max(1) {
-                let cost = visitor(cursor, key, Node::new(record_buf));
-                cursor.scanned += 1 + cost as u64 / 8;
+                let cost = visitor(cursor, key, Node::new(record));
+                cursor.scanned_records += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
                 if *visits == 0 || self.tables[NODES].should_pause() {
                     *visits = 0;
@@ -490,9 +451,9 @@ impl Store {
         let from = [&prefix, after].concat();
         let mut name = Vec::new();
         // Exclude `from`, which is the root itself or the last child on the previous page.
-        for (key, record_buf) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
+        for (key, record) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
             key.copy_to(&mut name);
-            if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record_buf)) {
+            if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record)) {
                 return;
             }
         }
@@ -520,12 +481,12 @@ impl Store {
         let summaries = tables[NODES].take_summaries();
         *self = Store::default();
         let (mut key_buf, mut path) = (Vec::new(), Vec::new());
-        for (key, record_buf) in summaries.as_ref().unwrap_or(&tables[NODES]).ascend(Bound::Unbounded) {
+        for (key, record) in summaries.as_ref().unwrap_or(&tables[NODES]).ascend(Bound::Unbounded) {
             key.copy_to(&mut key_buf);
             if !key_buf.contains(&0) {
                 return Err("a znode's key is malformed");
             }
-            let node = Node::try_new(record_buf).ok_or("a node's record is short")?;
+            let node = Node::try_new(record).ok_or("a node's record is short")?;
             paths::key_to_path(&key_buf, &mut path);
             self.add_to_indexes(&path, node.kind());
         }
@@ -549,5 +510,5 @@ pub fn summary_len(key: Key<'_>, record: &[u8]) -> Option<usize> {
 }
 
 fn decode_acl_id(key: &quorate_state::Key<'_>) -> u32 {
-    u32::from_be_bytes(key.to_vec().try_into().expect("numbers of lists have four bytes"))
+    u32::from_be_bytes(key.to_vec().try_into().expect("an ACL id has four bytes"))
 }

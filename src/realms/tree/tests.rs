@@ -14,6 +14,7 @@ use super::ops::{code, kind, op};
 use super::store::table;
 use super::{EXPIRING_NODES_MAX, Settings};
 use crate::Realm;
+use crate::tests::due_commands;
 
 #[test]
 fn a_fresh_tree_matches_zookeeper() {
@@ -34,9 +35,7 @@ fn child_changes_update_cversion_and_sequence_numbers() {
     let root = world.stat("/").unwrap();
     assert_eq!((root.cversion, root.num_children), (1, 1));
     assert_eq!(world.create("/s-", 2).unwrap(), "/s-0000000001");
-    world.create("/p", 0).unwrap();
-    world.create("/p/a", 0).unwrap();
-    world.create("/p/b", 0).unwrap();
+    world.create_all(&["/p", "/p/a", "/p/b"], 0);
     assert_eq!(world.create("/p/n-", 2).unwrap(), "/p/n-0000000002");
     assert_eq!(world.create("/p/", 2).unwrap(), "/p/0000000003");
     assert_eq!(world.create("/p/b", 0), Err(code::NODE_EXISTS));
@@ -81,7 +80,7 @@ fn checks_run_in_the_same_order_as_in_zookeeper() {
         assert_eq!(world.create(path, flags), Err(err), "{path:?}");
     }
     let no_acl = create_record("/no/b", b"", &0i32.to_be_bytes(), 0);
-    assert_eq!(world.apply_request(op::CREATE, &no_acl).0, code::INVALID_ACL, "the list before the parent");
+    assert_eq!(world.apply_request(op::CREATE, &no_acl).0, code::INVALID_ACL, "the ACL is checked before the parent");
     for (path, err) in [
         ("/", code::BAD_ARGUMENTS),
         ("/zookeeper/quota", code::BAD_ARGUMENTS),
@@ -92,9 +91,8 @@ fn checks_run_in_the_same_order_as_in_zookeeper() {
     ] {
         assert_eq!(world.delete(path, -1), err, "{path:?}");
     }
-    world.create("/d", 0).unwrap();
-    world.create("/d/c", 0).unwrap();
-    assert_eq!(world.delete("/d", 5), code::BAD_VERSION, "the version before emptiness");
+    world.create_all(&["/d", "/d/c"], 0);
+    assert_eq!(world.delete("/d", 5), code::BAD_VERSION, "the version is checked before the children");
     assert_eq!(world.delete("/d", 0), code::NOT_EMPTY);
     assert_eq!(world.set("/d/", b"", -1), Err(code::BAD_ARGUMENTS));
     assert_eq!(world.stat("d"), Err(code::NO_NODE));
@@ -106,12 +104,10 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
     let first_session = world.session;
     world.create("/p", 0).unwrap();
     world.session = world.open_session();
-    world.create("/p/e1", 1).unwrap();
-    world.create("/p/e2", 1).unwrap();
+    world.create_all(&["/p/e1", "/p/e2"], 1);
     world.create("/p/stays", 0).unwrap();
     assert_eq!(world.stat("/p/e1").unwrap().ephemeral_owner as u64, world.session);
-    let expired_session = world.session;
-    world.session = first_session;
+    let expired_session = std::mem::replace(&mut world.session, first_session);
     world.events.clear();
     world.expire(expired_session);
     assert_eq!(world.events, ["-/p/e1", "-/p/e2", "ended"]);
@@ -121,7 +117,7 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
     assert_eq!(world.create("/late", 0), Err(code::SESSION_EXPIRED));
     world.events.clear();
     world.expire(expired_session);
-    assert!(world.events.is_empty(), "the second end of a session is none");
+    assert!(world.events.is_empty(), "a second expiry has no effect");
 }
 
 /// A client reconnects while its session's expiry is pending. The handshake succeeded, so the session must survive.
@@ -129,11 +125,8 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
 fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
     let (first_session, second) = (world.session, world.open_session());
-    let mut payload = Vec::new();
-    payload.put_i64(second as i64);
-    payload.put_i32(10_000);
     world.ctx.ticks = Nanos::from_millis(9_999);
-    assert_eq!(world.apply_command(kind::ATTACH_SESSION, &payload).0, 0);
+    assert_eq!(world.attach_session(second), 0);
     world.ctx.ticks = Nanos::from_millis(10_000);
     for session in [first_session, second] {
         world.apply_command(kind::EXPIRE_SESSION, &session.to_be_bytes());
@@ -151,14 +144,10 @@ fn a_reconnected_session_does_not_expire() {
 fn deleting_many_ephemerals_updates_their_parents_correctly() {
     let mut world = World::new();
     let first_session = world.session;
-    for path in ["/p", "/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits"] {
-        world.create(path, 0).unwrap();
-    }
+    world.create_all(&["/p", "/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits"], 0);
     world.create("/zookeeper/quota/q/zookeeper_stats", 0).unwrap();
     world.session = world.open_session();
-    for path in ["/e", "/p/e1", "/p/e2", "/q/e1", "/q/e2", "/q/e3"] {
-        world.create(path, 1).unwrap();
-    }
+    world.create_all(&["/e", "/p/e1", "/p/e2", "/q/e1", "/q/e2", "/q/e3"], 1);
     world.create("/q/stays", 0).unwrap();
     let expired_session = std::mem::replace(&mut world.session, first_session);
     world.events.clear();
@@ -178,27 +167,23 @@ fn deleting_many_ephemerals_updates_their_parents_correctly() {
 #[test]
 fn only_the_edge_that_owns_a_session_may_write_for_it() {
     let mut world = World::new();
-    let mut payload = Vec::new();
-    payload.put_i64(world.session as i64);
-    payload.put_i32(5000);
-    let before = world.tree.zxid();
+    let old_zxid = world.tree.zxid();
     world.origin = origin(2);
     assert_eq!(world.create("/a", 0), Err(code::SESSION_MOVED));
-    assert_eq!(world.apply_command(kind::ATTACH_SESSION, &payload).0, 0);
+    assert_eq!(world.attach_session(world.session), 0);
     assert_eq!(world.events.pop().as_deref(), Some("moved"));
     assert!(world.create("/a", 0).is_ok());
     world.origin = origin(1);
     assert_eq!(world.delete("/a", -1), code::SESSION_MOVED);
-    assert_eq!(world.tree.zxid(), before + 3, "moving has no zxid");
-    payload[0] = 77;
-    assert_eq!(world.apply_command(kind::ATTACH_SESSION, &payload).0, code::SESSION_EXPIRED);
+    assert_eq!(world.tree.zxid(), old_zxid + 3, "moving a session takes no zxid");
+    assert_eq!(world.attach_session(77), code::SESSION_EXPIRED);
 }
 
 #[test]
 fn a_multi_is_all_or_nothing() {
     let mut world = World::new();
     world.create("/m", 0).unwrap();
-    let before = digest(&mut world.tree);
+    let old_digest = digest(&mut world.tree);
     let private_acl = encode_acl(31, "digest", "u:h");
     world.events.clear();
     let (err, body) = world.multi(&[
@@ -210,19 +195,13 @@ fn a_multi_is_all_or_nothing() {
     assert!(world.events.is_empty(), "a failed multi fires nothing");
     let zxid = world.tree.zxid;
     world.tree.zxid -= 1;
-    assert_eq!(digest(&mut world.tree), before, "nothing of it is left");
+    assert_eq!(digest(&mut world.tree), old_digest, "nothing of it is left");
     world.tree.zxid = zxid;
 
     let (err, body) = world.multi(&[
         (op::CREATE, create_record("/m/p", b"", acl::OPEN, 0)),
         (op::CREATE2, create_record("/m/p/s-", b"", acl::OPEN, 2)),
-        (op::SET_DATA, {
-            let mut record = Vec::new();
-            record.put_bytes(b"/m/p");
-            record.put_nullable(None);
-            record.put_i32(0);
-            record
-        }),
+        (op::SET_DATA, set_data_record("/m/p", None, 0)),
         (op::CHECK, versioned_record("/m/p", 1)),
         (op::DELETE, versioned_record("/m/p/s-0000000000", 0)),
     ]);
@@ -256,14 +235,11 @@ fn acls_protect_nodes_and_are_reference_counted() {
     assert_eq!(world.tree.store.tables[table::ACLS].len(), 0, "the unused ACL is removed");
 
     assert_eq!(world.apply_request(op::CREATE, &create_request).0, 0);
-    let mut set = Vec::new();
-    set.put_bytes(b"/mine");
-    set.extend_from_slice(&encode_acl(perm::READ, "world", "anyone"));
-    set.put_i32(0);
-    let (err, body) = world.apply_request(op::SET_ACL, &set);
+    let set_acl = set_acl_record("/mine", &encode_acl(perm::READ, "world", "anyone"), 0);
+    let (err, body) = world.apply_request(op::SET_ACL, &set_acl);
     let stat = Stat::read(&mut Reader::new(&body)).unwrap();
     assert_eq!((err, stat.aversion, stat.version), (0, 1, 0));
-    assert_eq!(world.apply_request(op::SET_ACL, &set).0, code::NO_AUTH);
+    assert_eq!(world.apply_request(op::SET_ACL, &set_acl).0, code::NO_AUTH);
     assert_eq!(world.tree.store.tables[table::ACLS].len(), 0);
 }
 
@@ -276,21 +252,17 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     ttl.put_i64(1000);
     assert_eq!(world.apply_request(op::CREATE_TTL, &ttl).0, 0);
     assert_eq!(world.stat("/t").unwrap().ephemeral_owner, 0);
-    let mut due_commands = Vec::new();
     world.tree.on_become_leader(Nanos(5));
-    let minute = |n: u64| Nanos::from_millis(60_000 * n + 1);
-    world.tree.keep_alive(world.session, minute(1));
-    world.tree.poll_due_commands(minute(1), 100, &mut due_commands);
-    assert_eq!(due_commands, [(kind::REAP, b"/t".to_vec())], "the container has a child");
+    world.tree.keep_alive(world.session, Nanos::from_millis(60_001));
+    assert_eq!(due_commands(&mut world.tree, 60_001), [(kind::REAP, b"/t".to_vec())], "the container has a child");
     assert_eq!(world.delete("/c/x", -1), 0);
-    due_commands.clear();
-    world.tree.keep_alive(world.session, minute(2));
-    world.tree.poll_due_commands(minute(2), 100, &mut due_commands);
-    assert_eq!(due_commands.len(), 2);
+    world.tree.keep_alive(world.session, Nanos::from_millis(120_001));
+    let removals = due_commands(&mut world.tree, 120_001);
+    assert_eq!(removals.len(), 2);
     world.create("/c/y", 0).unwrap();
     world.ctx.ticks = Nanos::from_millis(1001);
     world.set("/t", b"", -1).unwrap();
-    for (kind, path) in &due_commands {
+    for (kind, path) in &removals {
         world.apply_command(*kind, path);
     }
     assert_eq!(world.children("/"), ["c", "t", "zookeeper"], "neither is due when its command comes");
@@ -305,22 +277,15 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
 #[test]
 fn quotas_are_tracked_and_enforced() {
     let mut world = World::new();
-    world.create("/q", 0).unwrap();
-    world.create("/q/a", 0).unwrap();
-    world.create("/zookeeper/quota/q", 0).unwrap();
-    let limits = create_record(
-        "/zookeeper/quota/q/zookeeper_limits",
-        b"count=-1,bytes=-1=;byteHardLimit=20;countHardLimit=3",
-        acl::OPEN,
-        0,
-    );
+    world.create_all(&["/q", "/q/a", "/zookeeper/quota/q"], 0);
+    let hard_limits = b"count=-1,bytes=-1=;byteHardLimit=20;countHardLimit=3";
+    let limits = create_record("/zookeeper/quota/q/zookeeper_limits", hard_limits, acl::OPEN, 0);
     assert_eq!(world.apply_request(op::CREATE, &limits).0, 0);
     world.create("/zookeeper/quota/q/zookeeper_stats", 0).unwrap();
     let stats = |world: &World| world.data("/zookeeper/quota/q/zookeeper_stats");
     assert_eq!(stats(&world), "count=2,bytes=8");
     assert_eq!(world.stat("/zookeeper/quota/q/zookeeper_stats").unwrap().version, 0);
-    world.create("/q/b", 0).unwrap();
-    world.create("/q/over", 0).unwrap();
+    world.create_all(&["/q/b", "/q/over"], 0);
     assert_eq!(stats(&world), "count=4,bytes=16", "limits are not enforced by default");
     world.delete("/q/over", -1);
     world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()]);
@@ -346,9 +311,7 @@ fn self_referential_quota_keeps_legacy_count() {
 fn quota_usage_wraps_at_the_largest_number() {
     let mut world = World::new();
     let stats = "/zookeeper/quota/q/zookeeper_stats";
-    for path in ["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats] {
-        world.create(path, 0).unwrap();
-    }
+    world.create_all(&["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats], 0);
     assert!(world.set(stats, b"count=9223372036854775807,bytes=0", -1).is_ok());
     world.create("/q/a", 0).unwrap();
 }
@@ -359,22 +322,16 @@ fn silent_sessions_expire_but_never_early() {
     let ms = Nanos::from_millis;
     world.tree.on_become_leader(ms(7));
     let second = world.open_session();
-    let mut due_commands = Vec::new();
-    world.tree.poll_due_commands(ms(100), 10, &mut due_commands);
+    assert_eq!(due_commands(&mut world.tree, 100), []);
     assert!(world.tree.keep_alive(second, ms(4000)));
-    world.tree.poll_due_commands(ms(10_006), 10, &mut due_commands);
-    assert!(due_commands.is_empty());
+    assert_eq!(due_commands(&mut world.tree, 10_006), []);
     assert!(world.tree.next_deadline() <= ms(10_007));
-    world.tree.poll_due_commands(ms(10_007), 10, &mut due_commands);
-    assert_eq!(due_commands, [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]);
-    assert!(!world.tree.keep_alive(world.session, ms(10_028)), "its end is on the way");
-    due_commands.clear();
-    world.tree.poll_due_commands(ms(13_999), 10, &mut due_commands);
-    assert!(due_commands.is_empty());
-    world.tree.poll_due_commands(ms(14_000), 10, &mut due_commands);
-    assert_eq!(due_commands.len(), 1);
+    assert_eq!(due_commands(&mut world.tree, 10_007), [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]);
+    assert!(!world.tree.keep_alive(world.session, ms(10_028)), "the expiry is already proposed");
+    assert_eq!(due_commands(&mut world.tree, 13_999), []);
+    assert_eq!(due_commands(&mut world.tree, 14_000).len(), 1);
     world.tree.on_become_leader(ms(20_000));
-    assert!(world.tree.keep_alive(world.session, ms(20_001)), "a new reign starts anew");
+    assert!(world.tree.keep_alive(world.session, ms(20_001)), "a new leader restarts all timers");
 }
 
 /// Regression: a fixed limit of 128 expiries at a time ended ten thousand sessions 600 ms late.
@@ -383,34 +340,27 @@ fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     let mut world = World::new();
     let ids: Vec<u64> = (0..3000).map(|_| world.open_session()).collect();
     world.tree.on_become_leader(Nanos(0));
-    let mut due_commands = Vec::new();
-    world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
-    assert_eq!(due_commands.len(), 1024, "none has an ephemeral");
+    assert_eq!(due_commands(&mut world.tree, 60_000).len(), 1024, "no session has an ephemeral znode");
     for n in 0..60_000 {
         world.session = ids[n % ids.len()];
         world.create(&format!("/e{n}"), 1).unwrap();
     }
     world.tree.on_become_leader(Nanos(0));
-    due_commands.clear();
-    world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
-    assert_eq!(due_commands.len(), EXPIRING_NODES_MAX / 20, "the mean of all sessions is 19, as one has none");
-    let proposed = due_commands.len();
-    world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
-    assert_eq!(due_commands.len(), proposed, "until those have ended");
+    // The sessions have 19 ephemeral znodes on average, because the first session has none.
+    assert_eq!(due_commands(&mut world.tree, 60_000).len(), EXPIRING_NODES_MAX / 20);
+    assert_eq!(due_commands(&mut world.tree, 60_000), [], "further expiries wait for the proposed ones");
 }
 
 #[test]
 fn set_watches_reports_missed_events() {
     let mut world = World::new();
-    for path in ["/same", "/changed", "/gone", "/parent"] {
-        world.create(path, 0).unwrap();
-    }
-    let since = world.tree.zxid() as i64;
+    world.create_all(&["/same", "/changed", "/gone", "/parent"], 0);
+    let since_zxid = world.tree.zxid() as i64;
     world.set("/changed", b"x", -1).unwrap();
     world.delete("/gone", -1);
     world.create("/parent/new", 0).unwrap();
     let mut record = Vec::new();
-    record.put_i64(since);
+    record.put_i64(since_zxid);
     for paths in [&["/same", "/changed", "/gone"][..], &["/no", "/same"], &["/same", "/parent", "/gone"]] {
         record.put_i32(paths.len() as i32);
         paths.iter().for_each(|path| record.put_bytes(path.as_bytes()));
@@ -421,19 +371,14 @@ fn set_watches_reports_missed_events() {
 #[test]
 fn a_malformed_command_changes_nothing() {
     let mut world = World::new();
-    let before = digest(&mut world.tree);
+    let old_digest = digest(&mut world.tree);
     for code in [op::CREATE, op::DELETE, op::SET_DATA, op::SET_ACL, op::MULTI, op::CHECK] {
         for payload in [&b""[..], b"\0", b"\0\0", b"\0\0\0\0\0\x05/", b"\xff\xff\xff"] {
             let (err, _) = world.apply_command(code as u8, payload);
             assert!(err == code::MARSHALLING_ERROR, "{code} {payload:?} {err}");
         }
     }
-    let mut query = Vec::new();
-    let mut out = Vec::new();
-    for _ in 0..40 {
-        world.tree.read(&query, &mut out);
-        query.push(0);
-    }
+    (0..40).for_each(|length| world.tree.read(&vec![0; length], &mut Vec::new()));
     world.tree.zxid = 1;
-    assert_eq!(digest(&mut world.tree), before);
+    assert_eq!(digest(&mut world.tree), old_digest);
 }

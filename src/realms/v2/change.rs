@@ -31,16 +31,16 @@ pub(super) fn has_valid_path(change: &Change<'_>) -> bool {
 const _: () = assert!(ops::PATH_MAX + 30 <= quorate_state::table::KEY_MAX);
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
-    quorate_state::TableKey::new(key).expect("`is_sound` has checked the path")
+    quorate_state::TableKey::new(key).expect("`has_valid_path` has checked the path")
 }
 
 /// Checks the conditions `prevValue` and `prevIndex`.
 fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError> {
     let (index, value) = (change.prev_index, change.prev_value);
-    let matches = [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
+    let is_match = [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
     let value_mismatch = [b"[", value, b" != ", node.value, b"]"].concat();
     let index_mismatch = format!("[{index} != {}]", node.modified_index).into_bytes();
-    let cause = match matches {
+    let cause = match is_match {
         [true, true] => return Ok(()),
         [false, true] => value_mismatch,
         [true, false] => index_mismatch,
@@ -123,19 +123,20 @@ impl V2 {
             Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
             Err(error) => return Err(error),
         };
-        let refreshed = old.filter(|_| flags & flag::REFRESH != 0);
+        let refreshed_node = old.filter(|_| flags & flag::REFRESH != 0);
         let is_dir = flags & flag::DIR != 0;
         let (kind, value) = if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
-        let node = self.new_node(ctx, change.ttl_s, kind, refreshed.filter(|_| !is_dir).map_or(value, |old| old.value));
-        let step = Mutation::new(ctx.ticks, action, flags, &path, &node, old.as_ref());
+        let node =
+            self.new_node(ctx, change.ttl_s, kind, refreshed_node.filter(|_| !is_dir).map_or(value, |old| old.value));
+        let mutation = Mutation::new(ctx.ticks, action, flags, &path, &node, old.as_ref());
         let mut parent_record = Vec::new();
         self.new_node(ctx, None, NodeKind::Dir, &[]).encode(&mut parent_record);
-        for key in path_prefixes(&path).filter(|step| step.len() < path.len()).map(path_to_key) {
+        for key in path_prefixes(&path).filter(|prefix| prefix.len() < path.len()).map(path_to_key) {
             if !self.tables[NODES].contains(&key) {
                 self.tables[NODES].put(table_key(&key), &parent_record);
             }
         }
-        Ok(step)
+        Ok(mutation)
     }
 
     fn update(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
@@ -199,8 +200,8 @@ impl V2 {
         let events = &mut self.tables[EVENTS];
         events.put(&self.index.to_be_bytes(), &mutation.event);
         while events.len() > EVENTS_MAX || events.len() > 1 && events.bytes() > EVENT_BYTES_MAX {
-            let oldest = events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
-            events.remove(&oldest);
+            let oldest_key = events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
+            events.remove(&oldest_key);
         }
         if effects.needs_reply() {
             let start = reply::begin(&mut effects.reply);

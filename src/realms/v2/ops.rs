@@ -76,7 +76,7 @@ pub mod flag {
     pub const AFTER_CLOCK: u8 = 16;
 }
 
-/// The maximum length of a path. A path starts with a slash and does not end with one. The root's path is empty.
+/// The maximum length of a path. A path starts with a slash and has no trailing slash. The root's path is empty.
 pub const PATH_MAX: usize = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,9 +159,7 @@ impl<'a> Query<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Option<Query<'a>> {
         let (header, path) = bytes.split_first_chunk::<18>()?;
-        let kind = [QueryKind::Node, QueryKind::Event, QueryKind::Stats]
-            .into_iter()
-            .find(|candidate| *candidate as u8 == header[0])?;
+        let kind = *[QueryKind::Node, QueryKind::Event, QueryKind::Stats].get(usize::from(header[0]))?;
         Some(Query { kind, flags: header[1], path, wait_index: read_u64(header, 2), live_index: read_u64(header, 10) })
     }
 }
@@ -202,9 +200,7 @@ impl<'a> Node<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Option<Node<'a>> {
         let (header, value) = bytes.split_first_chunk::<33>()?;
-        let kind = [NodeKind::File, NodeKind::Dir, NodeKind::Deleted]
-            .into_iter()
-            .find(|candidate| *candidate as u8 == header[0])?;
+        let kind = *[NodeKind::File, NodeKind::Dir, NodeKind::Deleted].get(usize::from(header[0]))?;
         let [created_index, modified_index, expires_at, expires_ms] =
             [1, 9, 17, 25].map(|offset| read_u64(header, offset));
         Some(Node { kind, created_index, modified_index, expires_at, expires_ms, value })

@@ -28,25 +28,24 @@ impl V2 {
 
     fn list(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let prefix = path_to_key(query.path);
+        let needs_clock = |node: &ops::Node<'_>| node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0;
         let (start, mut next) = match budget.resume.take() {
             Some(cursor) => (cursor.start, cursor.key),
             None => {
-                let result = self.find(query.path);
                 let start = out.len();
-                match &result {
-                    Err(error) => write_error(out, error, self.index),
-                    Ok(node) if node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0 => {
-                        return self.request_clock(start, out);
+                match self.find(query.path) {
+                    Err(error) => {
+                        write_error(out, &error, self.index);
+                        self.count_action(Action::Get, true);
+                        return Progress::Done;
                     }
+                    Ok(node) if needs_clock(&node) => return self.request_clock(start, out),
                     Ok(node) => {
                         reply::begin(out);
                         Event::begin(out, Action::Get, 0, self.latest_time.0);
-                        Event::put_node(out, query.path, node);
+                        Event::put_node(out, query.path, &node);
+                        self.count_action(Action::Get, false);
                     }
-                }
-                self.count_action(Action::Get, result.is_err());
-                if result.is_err() {
-                    return Progress::Done;
                 }
                 (start, [&prefix[..], &[0]].concat())
             }
@@ -63,9 +62,7 @@ impl V2 {
             let name = path.iter().rposition(|byte| *byte == b'/').map_or(&path[..], |slash| &path[slash + 1..]);
             let is_hidden = name.first() == Some(&b'_');
             match node.filter(|_| !is_hidden) {
-                Some(node) if node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0 => {
-                    return self.request_clock(start, out);
-                }
+                Some(node) if needs_clock(&node) => return self.request_clock(start, out),
                 Some(node) => Event::put_node(out, &path, &node),
                 None => {}
             }
@@ -100,10 +97,10 @@ impl V2 {
     fn query_event(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) {
         let events = &self.tables[EVENTS];
         let decode_index = |key: &[u8]| key.try_into().map_or(0, u64::from_be_bytes);
-        let oldest = events.first_from(&[]).map_or(0, |(key, _)| decode_index(&key.to_vec()));
+        let oldest_index = events.first_from(&[]).map_or(0, |(key, _)| decode_index(&key.to_vec()));
         let wait_index = if query.wait_index == 0 { self.index + 1 } else { query.wait_index };
-        if wait_index < oldest {
-            let cause = format!("the requested history has been cleared [{oldest}/{wait_index}]");
+        if wait_index < oldest_index {
+            let cause = format!("the requested history has been cleared [{oldest_index}/{wait_index}]");
             return write_error(out, &(ops::code::EVENT_INDEX_CLEARED, cause.into_bytes()), self.index);
         }
         let result = events.ascend(Bound::Included(&wait_index.to_be_bytes())).find(|(key, event)| {

@@ -1,9 +1,8 @@
 use quorate_base::Nanos;
-use quorate_state::{Command, Envelope};
 
 use super::ops::{Action, Change, Event, Query, QueryKind, code, flag, kind, reply_flag};
 use super::{EVENTS_MAX, V2};
-use crate::reply::Reply;
+use crate::tests::{command, decode_reply, due_commands};
 use crate::{ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 const SECOND: u64 = 1_000_000_000;
@@ -17,8 +16,8 @@ enum Response {
     Empty,
 }
 
-fn decode_response(mut bytes: &[u8]) -> Response {
-    let reply = Reply::decode(&mut bytes).unwrap();
+fn decode_response(bytes: &[u8]) -> Response {
+    let reply = decode_reply(bytes);
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     match reply.flags {
         reply_flag::NEEDS_CLOCK => Response::NeedsClock,
@@ -37,11 +36,9 @@ fn event(action: Action, paths: &[&str]) -> Response {
 }
 
 fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Response, Vec<u8>, usize) {
-    let command = Command { envelope: Envelope { kind, ..Envelope::default() }, payload };
+    let ctx = ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() };
     let (mut effects, mut turns) = (Effects::new(true), 1);
-    while realm.apply(&ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() }, &command, &mut effects)
-        == Progress::Pending
-    {
+    while realm.apply(&ctx, &command(kind, payload), &mut effects) == Progress::Pending {
         assert!(realm.is_partially_applied());
         turns += 1;
     }
@@ -53,14 +50,14 @@ fn change<'a>(action: Action, flags: u8, path: &'a str, value: &'a str) -> Chang
     Change { action, flags, ttl_s: None, path, value, prev_index: 0, prev_value: &[] }
 }
 
-fn apply_change(realm: &mut V2, change: &Change<'_>) -> Response {
+fn run_change(realm: &mut V2, change: &Change<'_>) -> (Response, Vec<u8>, usize) {
     let mut payload = Vec::new();
     change.encode(&mut payload);
-    run(realm, SECOND, kind::CHANGE, &payload).0
+    run(realm, SECOND, kind::CHANGE, &payload)
 }
 
 fn set(realm: &mut V2, path: &str) {
-    assert!(matches!(apply_change(realm, &change(Action::Set, 0, path, "v")), Response::Event(Action::Set, _)));
+    assert!(matches!(run_change(realm, &change(Action::Set, 0, path, "v")).0, Response::Event(Action::Set, _)));
 }
 
 fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64) -> Response {
@@ -94,20 +91,15 @@ fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
     realm.on_become_leader(Nanos(0));
     for (path, ttl_s) in [("/late", 9), ("/soon", 2), ("/kept", 2)] {
-        apply_change(&mut realm, &Change { ttl_s: Some(ttl_s), ..change(Action::Set, 0, path, "v") });
+        run_change(&mut realm, &Change { ttl_s: Some(ttl_s), ..change(Action::Set, 0, path, "v") });
     }
     assert_eq!(realm.next_deadline(), Nanos(3 * SECOND));
-    let due_commands = |realm: &mut V2, now: u64| {
-        let mut out = Vec::new();
-        realm.poll_due_commands(Nanos(now * SECOND), 10, &mut out);
-        out
-    };
-    assert!(due_commands(&mut realm, 2).is_empty());
-    let expiries = due_commands(&mut realm, 3);
+    assert!(due_commands(&mut realm, 2_000).is_empty());
+    let expiries = due_commands(&mut realm, 3_000);
     assert_eq!(expiries.len(), 2);
-    assert!(due_commands(&mut realm, 3).is_empty(), "proposed once");
-    apply_change(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
-    assert_eq!(due_commands(&mut realm, 3).len(), 3, "earlier deadlines are checked again");
+    assert!(due_commands(&mut realm, 3_000).is_empty(), "proposed once");
+    run_change(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
+    assert_eq!(due_commands(&mut realm, 3_000).len(), 3, "earlier deadlines are checked again");
     set(&mut realm, "/kept");
     let changes: Vec<_> = expiries.iter().map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1).collect();
     assert_eq!(changes, [b"".to_vec(), b"\0/soon".to_vec()], "the TTL of one key was refreshed");
@@ -122,12 +114,9 @@ fn a_large_directory_is_deleted_in_slices_as_one_change() {
     let mut realm = V2::default();
     (0..1000).for_each(|n| set(&mut realm, &format!("/d/{n}")));
     set(&mut realm, "/d-");
-    let mut payload = Vec::new();
-    change(Action::Delete, flag::DIR, "/d", "").encode(&mut payload);
-    assert_eq!(run(&mut realm, 0, kind::CHANGE, &payload).0, Response::Error(code::NOT_EMPTY, "/d".into()));
-    payload.clear();
-    change(Action::Delete, flag::RECURSIVE, "/d", "").encode(&mut payload);
-    let (response, changes, turns) = run(&mut realm, 0, kind::CHANGE, &payload);
+    let (response, ..) = run_change(&mut realm, &change(Action::Delete, flag::DIR, "/d", ""));
+    assert_eq!(response, Response::Error(code::NOT_EMPTY, "/d".into()));
+    let (response, changes, turns) = run_change(&mut realm, &change(Action::Delete, flag::RECURSIVE, "/d", ""));
     assert_eq!((response, &changes[..]), (event(Action::Delete, &["/d", "/d"]), &b"\x01/d"[..]));
     assert_eq!((turns, realm.index(), realm.tables()[super::NODES].len()), (3, 1002, 1));
 }
@@ -138,21 +127,19 @@ fn a_thousand_events_are_kept() {
     for n in 0..EVENTS_MAX + 5 {
         set(&mut realm, if n % 2 == 0 { "/even/a" } else { "/odd/_h/b" });
     }
-    let cleared = Response::Error(code::EVENT_INDEX_CLEARED, "the requested history has been cleared [6/5]".into());
-    assert_eq!(run_query(&realm, QueryKind::Event, 0, "/even/a", 5), cleared);
-    let odd = event(Action::Set, &["/odd/_h/b", "/odd/_h/b"]);
-    assert_eq!(run_query(&realm, QueryKind::Event, flag::RECURSIVE, "", 6), odd);
+    let cleared_error =
+        Response::Error(code::EVENT_INDEX_CLEARED, "the requested history has been cleared [6/5]".into());
+    assert_eq!(run_query(&realm, QueryKind::Event, 0, "/even/a", 5), cleared_error);
+    let odd_event = event(Action::Set, &["/odd/_h/b", "/odd/_h/b"]);
+    assert_eq!(run_query(&realm, QueryKind::Event, flag::RECURSIVE, "", 6), odd_event);
     assert_eq!(run_query(&realm, QueryKind::Event, 0, "/odd", 6), Response::Empty);
-    assert_eq!(
-        run_query(&realm, QueryKind::Event, 0, "/even/a", 0),
-        Response::Empty,
-        "the request waits for the next event"
-    );
+    let next_event = run_query(&realm, QueryKind::Event, 0, "/even/a", 0);
+    assert_eq!(next_event, Response::Empty, "the request waits for the next event");
     // A loaded state continues at the same index.
-    let mut loaded = V2::default();
-    loaded.tables_mut().iter_mut().zip(realm.tables()).for_each(|(to, from)| *to = from.view());
-    loaded.rebuild().unwrap();
-    assert_eq!(loaded.index(), EVENTS_MAX + 5);
+    let mut loaded_realm = V2::default();
+    loaded_realm.tables_mut().iter_mut().zip(realm.tables()).for_each(|(to, from)| *to = from.view());
+    loaded_realm.rebuild().unwrap();
+    assert_eq!(loaded_realm.index(), EVENTS_MAX + 5);
 }
 
 /// Payloads may come from any release of the door, so malformed ones must be harmless.
@@ -160,9 +147,7 @@ fn a_thousand_events_are_kept() {
 fn a_malformed_change_has_no_effect() {
     let mut realm = V2::default();
     for path in ["a", "/a/", "/a\0b"] {
-        let mut payload = Vec::new();
-        change(Action::Set, 0, path, "v").encode(&mut payload);
-        run(&mut realm, 0, kind::CHANGE, &payload);
+        run_change(&mut realm, &change(Action::Set, 0, path, "v"));
     }
     for kind in [kind::CHANGE, kind::EXPIRE, kind::CLOCK] {
         (0..40).for_each(|length| _ = run(&mut realm, 0, kind, &vec![2; length]));

@@ -318,7 +318,7 @@ impl ModelOracle {
                 Status::ResultLost if is_retry && outcome.size() > core::RESULT_MAX => return Ok(Some(0)),
                 _ => {}
             }
-            let (actual, actual_revision) = decode::operation(op, &reply)?;
+            let (actual, actual_revision) = decode::operation(op, &reply).map_err(|error| error.to_string())?;
             if !actual.matches(result) || actual_revision != *revision {
                 return Err(format!(
                     "12: operation {index} returned {} at revision {actual_revision}, but the model has {} at {revision}: {}",
@@ -353,7 +353,7 @@ impl ModelOracle {
         let mismatch = |detail: String| Err(format!("12: at revision {revision} {detail}: {}", abbreviate(query)));
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
-                let (actual, next) = decode::range(&reply)?;
+                let (actual, next) = decode::range(&reply).map_err(|error| error.to_string())?;
                 let mut page = range.clone();
                 page.revision = if range.revision == 0 { revision } else { range.revision };
                 if !next.is_empty() {
@@ -379,7 +379,8 @@ impl ModelOracle {
                 let (header, records) =
                     reply.body.split_first_chunk::<32>().ok_or("a lease response without a header")?;
                 let next = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
-                let records = decode::parse_records(&records[..records.len() - next])?;
+                let records =
+                    decode::parse_records(&records[..records.len() - next]).map_err(|error| error.to_string())?;
                 let all_records = self.model.records_in(&[0], &[0], revision);
                 let mut attached = all_records.iter().filter(|rec| rec.lease == *lease);
                 let keys_match =

@@ -97,7 +97,7 @@ impl SnapshotExport {
         };
         let versions = records::Cluster { version: storage_version(view), downgrade: None };
         let mut leases: Vec<Pair> =
-            view.all_leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
+            view.leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
         leases.sort();
         let mut members = cluster::members_bucket(cluster_view);
         members.sort();

@@ -1,4 +1,4 @@
-//! Committed commands that exceed a limit. Each must fail and change nothing.
+//! Tests of committed commands that exceed a limit. Each command must fail and change nothing.
 
 use super::*;
 use crate::catalog::acl::AclKind;

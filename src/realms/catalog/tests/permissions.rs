@@ -12,11 +12,8 @@ fn create_token(harness: &mut Harness, id: u8, rules: &[Rule<'_>]) -> Option<Cal
     let name = format!("{id}");
     let policy = Grant { name: &name, rules: &bytes, ..Grant::default() };
     let token = Grant { name: &name, policies: &[id; 16], ..Grant::default() };
-    let created = harness.write(&[
-        Op::Grant(Verb::Cas, AclKind::Policy, [id; 16], policy),
-        Op::Grant(Verb::Cas, AclKind::Token, [id; 16], token),
-    ]);
-    assert!(created);
+    assert!(harness.write(&[Op::Grant(Verb::Cas, AclKind::Policy, [id; 16], policy)]));
+    assert!(harness.write(&[Op::Grant(Verb::Cas, AclKind::Token, [id; 16], token)]));
     Some(Caller { token: [id; 16], default_allow: false })
 }
 
@@ -27,13 +24,8 @@ fn rule(resource: Resource, name: &str, level: AccessLevel) -> Rule<'_> {
 #[test]
 fn every_operation_needs_exactly_its_permission() {
     let mut harness = Harness::new();
-    harness.write(&[
-        service_op("w1"),
-        check_op("c", "w1", "passing"),
-        check_op("host", "", "passing"),
-        session_op(9, 0, 0),
-    ]);
-    harness.write(&[key_op(Verb::Set, "k/a", "1")]);
+    harness.write(&[service_op("w1"), check_op("c", "w1", "passing"), check_op("host", "", "passing")]);
+    harness.write(&[session_op(9, 0, 0), key_op(Verb::Set, "k/a", "1")]);
     let node = |name| Node { name, address: "10.0.0.9", ..Node::default() };
     let delete_service = |id| Op::Service(Verb::Delete, "n1", Service { id, ..Service::default() });
     let permissions = [
@@ -49,7 +41,7 @@ fn every_operation_needs_exactly_its_permission() {
         .map(|(id, (resource, name, level))| create_token(&mut harness, id, &[rule(resource, name, level)]))
         .collect();
     let ttl_check = Check { id: "c", status: "warning", ..Check::default() };
-    for (op, allowed) in [
+    for (op, allowed_callers) in [
         (key_op(Verb::CheckNotExists, "k/b", ""), &[1][..]),
         (key_op(Verb::CheckIndex, "k/b", ""), &[0, 1]),
         (key_op(Verb::Set, "k/a", "2"), &[1]),
@@ -70,7 +62,7 @@ fn every_operation_needs_exactly_its_permission() {
         for (index, caller) in callers.iter().enumerate() {
             // Append a read that fails, so that the transaction rolls back and every case starts from the same state.
             let (_, error) = harness.write_as(FLAG_TXN, *caller, &[op, key_op(Verb::Get, "none", "")]);
-            assert_eq!(!error.contains("Permission denied"), allowed.contains(&index), "{op:?}: {error}");
+            assert_eq!(!error.contains("Permission denied"), allowed_callers.contains(&index), "{op:?}: {error}");
         }
     }
 }
@@ -92,11 +84,8 @@ fn deleting_policy_or_token_revokes_permission() {
     assert_eq!(harness.write_as(0, caller, &set).0, 0);
     harness.write(&[Op::Grant(Verb::Delete, AclKind::Policy, [1; 16], Grant::default())]);
     assert!(harness.write_as(0, caller, &set).1.contains("lacks permission 'key:write' on \"a\""));
-    assert_eq!(
-        harness.write_as(0, caller.map(|caller| Caller { default_allow: true, ..caller }), &set).0,
-        0,
-        "no rule denies it"
-    );
+    let default_allow = caller.map(|caller| Caller { default_allow: true, ..caller });
+    assert_eq!(harness.write_as(0, default_allow, &set).0, 0, "no rule denies the write");
     harness.write(&[Op::Grant(Verb::Delete, AclKind::Token, [1; 16], Grant::default())]);
     assert!(harness.write_as(0, caller, &set).1.contains(ACL_NOT_FOUND));
 }
@@ -106,12 +95,8 @@ fn a_token_expires() {
     let mut harness = Harness::new();
     let token = |name, seconds| Grant { name, ttl: seconds * SECOND, ..Grant::default() };
     let create_op = |id, token| Op::Grant(Verb::Cas, AclKind::Token, [id; 16], token);
-    assert!(
-        harness
-            .write_with_flags(0, &[create_op(1, token("a", 59))])
-            .1
-            .contains("less than 1m0s in the future (was 59s)")
-    );
+    let (_, error) = harness.write_with_flags(0, &[create_op(1, token("a", 59))]);
+    assert!(error.contains("less than 1m0s in the future (was 59s)"), "{error}");
     assert!(harness.write(&[create_op(1, token("a", 60))]) && harness.write(&[create_op(2, token("b", 0))]));
     assert!(!harness.write(&[create_op(3, token("a", 0))]), "its secret is taken");
     harness.machine.on_become_leader(Nanos(harness.now));
@@ -141,11 +126,8 @@ fn bootstrap_can_be_repeated_only_with_the_reset_index() {
 fn another_spelling_of_a_node_does_not_bypass_its_rules() {
     let mut harness = Harness::new();
     harness.raise_level(crate::level::LIMITS_LEVEL);
-    let caller = create_token(
-        &mut harness,
-        7,
-        &[rule(Resource::Node, "N1", AccessLevel::Write), rule(Resource::Session, "N1", AccessLevel::Write)],
-    );
+    let rules = [Resource::Node, Resource::Session].map(|resource| rule(resource, "N1", AccessLevel::Write));
+    let caller = create_token(&mut harness, 7, &rules);
     let node = Node { name: "N1", address: "10.0.0.2", ..Node::default() };
     for op in [
         Op::Node(Verb::Set, node),

@@ -11,7 +11,7 @@ impl Auth {
         }
         match op {
             AuthOp::Enable { secret } => return self.enable(secret),
-            AuthOp::Disable => return Ok(std::mem::take(&mut self.settings.enabled)),
+            AuthOp::Disable => return Ok(std::mem::take(&mut self.settings.is_enabled)),
             AuthOp::UserAdd { name, .. } if name.is_empty() => return Err(Status::UserEmpty),
             AuthOp::UserAdd { name, .. } if self.users.contains_key(&name) => return Err(Status::UserExists),
             AuthOp::UserAdd { name, hash } => self.add_user(&name, &hash, Vec::new()),
@@ -40,7 +40,7 @@ impl Auth {
         if !root.roles.iter().any(|role| role == ROOT) {
             return Err(Status::NoRootRole);
         }
-        self.settings.enabled = true;
+        self.settings.is_enabled = true;
         self.settings.secret = secret;
         Ok(true)
     }

@@ -35,12 +35,12 @@ impl AuthOp {
         let record_bytes = match self {
             AuthOp::UserAdd { name, .. } | AuthOp::RoleAdd { name } => return check_name(name),
             AuthOp::UserGrant { name, role } => {
-                let existing = auth.users.get(name).into_iter().flat_map(|user| &user.roles);
-                existing.chain([role]).map(|role| ITEM_OVERHEAD_BYTES + role.len()).sum()
+                let existing_items = auth.users.get(name).into_iter().flat_map(|user| &user.roles);
+                existing_items.chain([role]).map(|role| ITEM_OVERHEAD_BYTES + role.len()).sum()
             }
             AuthOp::RoleGrant { name, permission } => {
-                let existing = auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
-                existing
+                let existing_items = auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
+                existing_items
                     .chain(permission)
                     .map(|Permission { key, end, .. }| ITEM_OVERHEAD_BYTES + key.len() + end.len())
                     .sum()
@@ -54,18 +54,15 @@ impl AuthOp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Effects;
-    use crate::kv::Kv;
-    use crate::reply::Reply;
+    use crate::kv::{Kv, ops};
+    use crate::tests::{apply_all_turns, command, decode_reply};
 
     #[test]
     fn a_role_cannot_grow_without_bound() {
-        let mut kv = Kv::new();
-        kv.level = LIMITS_LEVEL;
+        let (mut kv, ctx) = (Kv::new(), crate::ApplyContext { level: LIMITS_LEVEL, ..Default::default() });
         let mut run = |op: AuthOp| {
-            let mut effects = Effects::new(true);
-            kv.apply_auth(0, &op.encode(), quorate_base::Nanos(0), &mut effects);
-            Reply::decode(&mut &effects.reply[..]).unwrap().status
+            let (effects, _) = apply_all_turns(&mut kv, ctx, command(ops::AUTH, &op.encode()));
+            decode_reply(&effects.reply).status
         };
         run(AuthOp::RoleAdd { name: b"r".into() });
         let grant = |byte| {

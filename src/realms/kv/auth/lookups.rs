@@ -10,17 +10,15 @@ impl Auth {
     pub fn lookup(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
         match op {
             AuthOp::Status => {
-                out.push(u8::from(self.settings.enabled));
+                out.push(u8::from(self.settings.is_enabled));
                 out.extend_from_slice(&self.settings.revision.to_le_bytes());
             }
+            AuthOp::GetPasswordHash { .. } if !self.is_enabled() => return Err(Status::AuthNotEnabled),
             AuthOp::GetPasswordHash { name } => {
-                if !self.is_enabled() {
-                    return Err(Status::AuthNotEnabled);
-                }
-                out.extend_from_slice(&self.users.get(&name).ok_or(Status::AuthFailed)?.hash);
+                out.extend_from_slice(&self.users.get(&name).ok_or(Status::AuthFailed)?.hash)
             }
             AuthOp::Login { name, hash } => {
-                let user = self.users.get(&name).filter(|user| user.hash == hash && self.settings.enabled);
+                let user = self.users.get(&name).filter(|user| user.hash == hash && self.settings.is_enabled);
                 let id = user.ok_or(Status::AuthFailed)?.id;
                 out.extend_from_slice(&self.issue_token(id, now));
             }
@@ -34,14 +32,11 @@ impl Auth {
                 out.extend_from_slice(&user.to_le_bytes());
                 out.extend_from_slice(&self.settings.revision.to_le_bytes());
             }
+            AuthOp::ResolveToken { .. } if !self.is_enabled() => out.extend_from_slice(&[0; 4]),
             AuthOp::ResolveToken { token } => {
-                if self.is_enabled() {
-                    let (user, age) = self.resolve_token(&token, now).ok_or(Status::BadToken)?;
-                    out.extend_from_slice(&user.to_le_bytes());
-                    out.extend_from_slice(&age.0.to_le_bytes());
-                } else {
-                    out.extend_from_slice(&[0; 4]);
-                }
+                let (user, age) = self.resolve_token(&token, now).ok_or(Status::BadToken)?;
+                out.extend_from_slice(&user.to_le_bytes());
+                out.extend_from_slice(&age.0.to_le_bytes());
             }
             _ => return Err(Status::Malformed),
         }

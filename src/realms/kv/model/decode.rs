@@ -1,4 +1,4 @@
-//! Decodes the realm's replies into the model's results. An error describes the malformed bytes.
+//! Decodes the realm's replies into the model's results.
 
 use std::rc::Rc;
 
@@ -6,7 +6,20 @@ use super::{ModelRecord, OpResult};
 use crate::kv::ops::*;
 use crate::reply::{Reply, Status};
 
-pub type DecodeResult<T> = Result<T, String>;
+/// A reply that does not have the documented format.
+#[derive(Debug, thiserror::Error)]
+pub enum MalformedReply {
+    #[error("{0} bytes follow the last record or reply")]
+    TrailingBytes(usize),
+    #[error(
+        "a range has {actual} records, but its header says {expected}, or its continuation key contradicts its flags"
+    )]
+    InconsistentRange { actual: usize, expected: usize },
+    #[error("the reply lacks {0}")]
+    Missing(&'static str),
+}
+
+pub type DecodeResult<T> = Result<T, MalformedReply>;
 
 pub fn to_model_record(record: Record<'_>) -> ModelRecord {
     let Record { mod_revision, create_revision, version, lease, .. } = record;
@@ -17,16 +30,19 @@ pub fn parse_records(bytes: &[u8]) -> DecodeResult<Vec<Rc<ModelRecord>>> {
     let mut rest = bytes;
     let records =
         std::iter::from_fn(|| Record::decode(&mut rest)).map(|record| Rc::new(to_model_record(record))).collect();
-    if rest.is_empty() { Ok(records) } else { Err(format!("{} bytes left behind the records", rest.len())) }
+    if rest.is_empty() { Ok(records) } else { Err(MalformedReply::TrailingBytes(rest.len())) }
 }
 
 /// Decodes a range and its continuation key.
 pub fn range<'a>(reply: &Reply<'a>) -> DecodeResult<(OpResult, &'a [u8])> {
-    let result = RangeResult::parse(reply.body).ok_or("a range's body that is none")?;
+    let result = RangeResult::parse(reply.body).ok_or(MalformedReply::Missing("the body of a range"))?;
     let records = parse_records(result.bytes)?;
     let is_complete = reply.flags & reply_flag::PARTIAL == 0;
     if records.len() != result.record_count as usize || is_complete != result.next_key.is_empty() {
-        return Err(format!("{} records where {} are promised", records.len(), result.record_count));
+        return Err(MalformedReply::InconsistentRange {
+            actual: records.len(),
+            expected: result.record_count as usize,
+        });
     }
     let more = reply.flags & reply_flag::MORE != 0;
     Ok((OpResult::Range { count: result.count, records, more, is_complete }, result.next_key))
@@ -38,7 +54,7 @@ fn txn_node(txn: &Txn, index: usize, reply: &Reply<'_>) -> DecodeResult<OpResult
     let mut rest = reply.body;
     let mut results = Vec::new();
     for step in if succeeded { &node.then } else { &node.otherwise } {
-        let reply = Reply::decode(&mut rest).ok_or("a step without a reply")?;
+        let reply = Reply::decode(&mut rest).ok_or(MalformedReply::Missing("the result of a step"))?;
         results.push(match step {
             Step::Put(_) => OpResult::Put(parse_records(reply.body)?.pop()),
             Step::Delete(_) => deletion(&reply)?,
@@ -46,11 +62,11 @@ fn txn_node(txn: &Txn, index: usize, reply: &Reply<'_>) -> DecodeResult<OpResult
             Step::Node(next) => txn_node(txn, *next as usize, &reply)?,
         });
     }
-    if rest.is_empty() { Ok(OpResult::Txn(succeeded, results)) } else { Err("replies left over".into()) }
+    if rest.is_empty() { Ok(OpResult::Txn(succeeded, results)) } else { Err(MalformedReply::TrailingBytes(rest.len())) }
 }
 
 fn deletion(reply: &Reply<'_>) -> DecodeResult<OpResult> {
-    let (count, records) = reply.body.split_first_chunk().ok_or("a deletion without its count")?;
+    let (count, records) = reply.body.split_first_chunk().ok_or(MalformedReply::Missing("the count of a deletion"))?;
     let is_complete = reply.flags & reply_flag::PARTIAL == 0;
     Ok(OpResult::Deleted { count: u64::from_le_bytes(*count), records: parse_records(records)?, is_complete })
 }

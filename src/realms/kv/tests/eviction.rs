@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::disk_tests::Stream;
+use crate::tests::MemoryDisk;
 
-const KEYS_COUNT: u64 = 6_000;
+const KEY_COUNT: u64 = 6_000;
 const LEASE: u64 = 7;
 /// A few blocking reads are allowed, because a scan may read the leaf after the end of its range.
 const BLOCKING_READS_MAX: usize = 8;
@@ -13,7 +13,7 @@ const BLOCKING_READS_MAX: usize = 8;
 /// A realm with one key in each leaf, and all of these leaves on disk.
 struct EvictedKv {
     kv: Kv,
-    stream: Arc<Stream>,
+    disk: Arc<MemoryDisk>,
 }
 
 fn key(n: u64) -> Vec<u8> {
@@ -22,7 +22,7 @@ fn key(n: u64) -> Vec<u8> {
 
 impl EvictedKv {
     fn new() -> EvictedKv {
-        EvictedKv::with_keys(KEYS_COUNT, 1_100)
+        EvictedKv::with_keys(KEY_COUNT, 1_100)
     }
 
     fn resident(count: u64, value_bytes: usize) -> Kv {
@@ -30,16 +30,16 @@ impl EvictedKv {
         let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
         let put = |n| Op::Put(Put { key: key(n), value: vec![1; value_bytes], lease: n % 2 * LEASE, ..Put::default() });
         for op in [grant].into_iter().chain((0..count).map(put)) {
-            apply_kind(&mut kv, WRITE, &op.encode(), &mut Effects::default());
+            apply(&mut kv, &op);
         }
         kv
     }
 
     fn with_keys(count: u64, value_bytes: usize) -> EvictedKv {
         let mut kv = EvictedKv::resident(count, value_bytes);
-        let stream = Stream::evict(&mut kv.store.tables[KEYS]);
+        let disk = MemoryDisk::evict(&mut kv.store.tables[KEYS]);
         assert_eq!(kv.store.tables[KEYS].evicted_count(), count);
-        EvictedKv { kv, stream }
+        EvictedKv { kv, disk }
     }
 
     /// Loads the leaves that `request_leaves` lists, runs one turn, and checks the number of blocking reads.
@@ -51,17 +51,23 @@ impl EvictedKv {
     ) -> R {
         let mut prefetch = PrefetchSet::new();
         request_leaves(&self.kv, &mut prefetch);
-        self.stream.load_leaves(&mut self.kv.store.tables[KEYS], prefetch);
+        self.disk.load_leaves(&mut self.kv.store.tables[KEYS], prefetch);
         self.kv.store.tables[KEYS].clear_read_cache();
         let result = run(&mut self.kv);
         let blocking_reads = self.kv.store.tables[KEYS].cached_pages();
         assert!(blocking_reads <= BLOCKING_READS_MAX, "{blocking_reads} blocking reads in one turn of {label}");
         result
     }
+
+    fn query(&mut self, query: &Query) {
+        let (label, query) = (format!("{query:?}"), query.encode());
+        let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&query, prefetch);
+        self.turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
+    }
 }
 
 fn random_bounds(rng: &mut Rng) -> (Vec<u8>, Vec<u8>) {
-    let from = rng.below(KEYS_COUNT / 2);
+    let from = rng.below(KEY_COUNT / 2);
     let end = from + *rng.pick(&[3, 400, 2_500, 2_500]);
     (key(from), if rng.chance(0.2) { vec![0] } else { key(end) })
 }
@@ -69,7 +75,7 @@ fn random_bounds(rng: &mut Rng) -> (Vec<u8>, Vec<u8>) {
 fn random_range(rng: &mut Rng) -> Range {
     let ((key, end), limit) = (random_bounds(rng), *rng.pick(&[0, 0, 10, 500]));
     let flags = flag::KEYS_ONLY | *rng.pick(&[0, flag::DESCEND, flag::COUNT, flag::DESCEND | flag::COUNT]);
-    let (sort, min_mod) = (*rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]), *rng.pick(&[0, 0, KEYS_COUNT]));
+    let (sort, min_mod) = (*rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]), *rng.pick(&[0, 0, KEY_COUNT]));
     Range { key, end, limit, flags, sort, min_mod, ..Range::default() }
 }
 
@@ -84,13 +90,12 @@ fn random_op(rng: &mut Rng) -> Op {
         1 => Op::Revoke { lease: LEASE },
         _ => {
             let (key, end) = random_bounds(rng);
-            let compare = Compare { key, end, op: CompareOp::Greater, target: Target::Version(0) };
+            let compare = exists(key, end);
             let step = |_| {
                 if rng.chance(0.7) { Step::Range(random_range(rng)) } else { Step::Delete(random_delete(rng)) }
             };
             let then = (0..3).map(step).collect();
-            let compares = rng.chance(0.4).then_some(compare).into_iter().collect();
-            Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] })
+            txn(rng.chance(0.4).then_some(compare).into_iter().collect(), then)
         }
     }
 }
@@ -99,13 +104,11 @@ fn random_op(rng: &mut Rng) -> Op {
 fn every_turn_of_a_long_command_prefetches_its_leaves() {
     for seed in 0..100 {
         let (mut node, op) = (EvictedKv::new(), random_op(&mut Rng::new(seed)));
-        let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
         let (label, payload, mut effects) = (format!("{op:?}"), op.encode(), Effects::default());
-        let command = Command { envelope, payload: &payload };
+        let command = command(WRITE, &payload);
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
-        while node.turn(&label, request_leaves, |kv| kv.apply(&ApplyContext::default(), &command, &mut effects))
-            == Progress::Pending
-        {}
+        let mut apply_turn = |kv: &mut Kv| kv.apply(&ApplyContext::default(), &command, &mut effects);
+        while node.turn(&label, request_leaves, &mut apply_turn) == Progress::Pending {}
     }
 }
 
@@ -114,49 +117,43 @@ fn query_prefetches_its_leaves() {
     for seed in 0..40 {
         let (mut node, mut rng) = (EvictedKv::new(), Rng::new(seed));
         let lease = Query::Lease { lease: LEASE, keys: true, from: key(2_000) };
-        let query = if seed == 0 { lease } else { Query::Range(random_range(&mut rng)) };
-        let (label, query) = (format!("{query:?}"), query.encode());
-        node.turn(
-            &label,
-            |kv, prefetch| _ = kv.request_query_leaves(&query, prefetch),
-            |kv| kv.read(&query, &mut Vec::new()),
-        );
+        node.query(&if seed == 0 { lease } else { Query::Range(random_range(&mut rng)) });
     }
+}
+
+/// Scans all keys from `from` on for one step. Returns the number of visited keys and the continuation key.
+fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
+    let (params, mut key_count) = (RangeParams { revision: u64::MAX, ..Default::default() }, 0);
+    let next = view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
+        key_count += 1;
+        true
+    });
+    (key_count, next)
 }
 
 #[test]
 fn read_view_scans_in_short_steps_and_retains_no_leaf() {
-    let (view, params) =
-        (EvictedKv::new().kv.read_view(), ops::RangeParams { revision: u64::MAX, ..Default::default() });
-    let (mut next, mut visited) = (Some(Vec::new()), 0);
+    let view = EvictedKv::new().kv.read_view();
+    let (mut next, mut key_count) = (Some(Vec::new()), 0);
     while let Some(from) = next {
-        let before = visited;
-        next =
-            view.scan((&from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| (visited += 1, true).1);
-        assert!(visited - before < VISITS_PER_TURN as u64 / 10);
+        let (step_count, next_key) = scan_step(&view, &from);
+        assert!(step_count < VISITS_PER_TURN as u64 / 10);
+        key_count += step_count;
+        next = next_key;
     }
-    let mut cursor = crate::kv::HistoryCursor::default();
-    while !view
-        .walk(&mut cursor, &mut { VISITS_PER_TURN }, |change| visited += u64::from(change.is_current_at(u64::MAX)))
-    {
-    }
-    assert_eq!((visited, view.store.tables[KEYS].cached_pages()), (2 * KEYS_COUNT, 0));
+    let mut cursor = HistoryCursor::default();
+    let mut count_key = |change: &KeyChange<'_>| key_count += u64::from(change.is_current_at(u64::MAX));
+    while !view.walk(&mut cursor, &mut { VISITS_PER_TURN }, &mut count_key) {}
+    assert_eq!((key_count, view.store.tables[KEYS].cached_pages()), (2 * KEY_COUNT, 0));
 }
 
 #[test]
 fn scan_step_loads_few_large_values() {
     let mut node = EvictedKv::with_keys(40, 1 << 20);
-    let (view, params) = (node.kv.read_view(), ops::RangeParams { revision: u64::MAX, ..Default::default() });
-    let mut visited = 0;
-    view.scan((&[], &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| (visited += 1, true).1);
-    assert_eq!(visited, 2);
+    let view = node.kv.read_view();
+    assert_eq!(scan_step(&view, &[]).0, 2);
     for flags in [0, flag::KEYS_ONLY, flag::COUNT_ONLY, flag::DESCEND | flag::KEYS_ONLY] {
-        let query = Query::Range(Range { key: key(0), end: vec![0], flags, ..Range::default() }).encode();
-        node.turn(
-            "a range",
-            |kv, prefetch| _ = kv.request_query_leaves(&query, prefetch),
-            |kv| kv.read(&query, &mut Vec::new()),
-        );
+        node.query(&Query::Range(Range { key: key(0), end: vec![0], flags, ..Range::default() }));
     }
     assert!(node.kv.store.tables[KEYS].evicted_count() >= 30);
 }
@@ -165,19 +162,17 @@ fn scan_step_loads_few_large_values() {
 fn denied_write_prefetches_no_leaves() {
     let mut kv = EvictedKv::with_keys(10, 1_100).kv;
     kv.auth.replace(ops::AuthSnapshot { enabled: true, ..Default::default() }, [1; 32]).unwrap();
-    let payload = Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }).encode();
-    let (envelope, mut prefetch) = (Envelope { kind: WRITE, ..Envelope::default() }, PrefetchSet::new());
-    kv.request_leaves(&Command { envelope, payload: &payload }, &mut prefetch);
+    let mut prefetch = PrefetchSet::new();
+    kv.request_leaves(&command(WRITE, &Op::Delete(delete_all()).encode()), &mut prefetch);
     assert!(prefetch.is_empty());
 }
 
 /// Applies `op` to evicted and to resident records, and compares the results. With `should_prefetch`, loads the requested leaves
 /// before each turn.
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
-    let EvictedKv { kv, stream } = EvictedKv::with_keys(count, value_bytes);
-    let (payload, envelope) = (op.clone().encode(), Envelope { kind: WRITE, ..Envelope::default() });
-    let command = Command { envelope, payload: &payload };
-    let ctx = ApplyContext { level: crate::level::LIMITS_LEVEL, ..ApplyContext::default() };
+    let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
+    let payload = op.clone().encode();
+    let (ctx, command) = (at_level(LIMITS_LEVEL), command(WRITE, &payload));
     let results = [kv, EvictedKv::resident(count, value_bytes)].map(|mut kv| {
         let (mut effects, mut progress) = (Effects::new(true), Progress::Pending);
         while progress == Progress::Pending {
@@ -185,17 +180,13 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
             if should_prefetch {
                 kv.request_leaves(&command, &mut requests);
             }
-            stream.load_leaves(&mut kv.store.tables[KEYS], requests);
+            disk.load_leaves(&mut kv.store.tables[KEYS], requests);
             progress = kv.apply(&ctx, &command, &mut effects);
-            stream.end_turn();
+            disk.end_turn();
         }
         (effects.reply, kv.store.tables[KEYS].digest(), kv.store.history.digest())
     });
     assert!(results[0] == results[1], "{op:?}");
-}
-
-fn flat_txn(compares: Vec<Compare>, then: Vec<Step>) -> Op {
-    Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] })
 }
 
 fn exists(key: Vec<u8>, end: Vec<u8>) -> Compare {
@@ -205,12 +196,12 @@ fn exists(key: Vec<u8>, end: Vec<u8>) -> Compare {
 #[test]
 fn a_turn_of_a_write_reads_few_large_records() {
     let read = |key, end| Step::Range(Range { key, end, flags: flag::KEYS_ONLY, ..Range::default() });
-    let keep = |n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() });
+    let keep_value = |n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() });
     for op in [
         Op::Delete(Delete { key: key(0), end: vec![0], flags: 0 }),
-        flat_txn(vec![exists(key(0), vec![0])], vec![read(key(0), vec![0])]),
-        flat_txn((0..20).map(|n| exists(key(n), vec![])).collect(), (0..20).map(|n| read(key(n), vec![])).collect()),
-        flat_txn(vec![], (0..20).map(keep).collect()),
+        txn(vec![exists(key(0), vec![0])], vec![read(key(0), vec![0])]),
+        txn((0..20).map(|n| exists(key(n), vec![])).collect(), (0..20).map(|n| read(key(n), vec![])).collect()),
+        txn(vec![], (0..20).map(keep_value).collect()),
     ] {
         compare_with_resident(20, 1 << 20, &op, true);
     }
@@ -219,7 +210,7 @@ fn a_turn_of_a_write_reads_few_large_records() {
 #[test]
 fn pauses_for_the_disk_do_not_change_the_result_of_a_write() {
     let limit = (VISITS_PER_TURN + ops::TXN_STEPS_MAX) as u64;
-    let at_limit = [limit, limit + 1].map(|end| flat_txn(vec![exists(key(0), key(end))], vec![]));
+    let at_limit = [limit, limit + 1].map(|end| txn(vec![exists(key(0), key(end))], vec![]));
     for op in (0..12).map(|seed| random_op(&mut Rng::new(seed))).chain(at_limit) {
         compare_with_resident(limit + 10, 1_100, &op, false);
     }

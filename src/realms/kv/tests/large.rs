@@ -8,10 +8,9 @@ fn key(n: u32) -> Vec<u8> {
 
 fn kv_with_keys(count: u32) -> Kv {
     let mut kv = Kv::new();
-    let mut effects = Effects::default();
     for chunk in (0..count).collect::<Vec<_>>().chunks(100) {
         let ops = chunk.iter().map(|&n| put(key(n), n.to_le_bytes())).collect();
-        apply_kind(&mut kv, WRITE, &Write { ops }.encode(), &mut effects);
+        apply_kind(&mut kv, WRITE, &Write { ops }.encode());
     }
     kv
 }
@@ -21,7 +20,7 @@ fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
     let (mut records, mut count, mut turns) = (Vec::new(), 0, 0);
     loop {
         let bytes = read(kv, &Query::Range(range.clone()));
-        let reply = Reply::decode(&mut &bytes[..]).unwrap();
+        let reply = decode_reply(&bytes);
         assert_eq!(reply.status, Status::Ok);
         let result = RangeResult::parse(reply.body).unwrap();
         records.extend(clone_records(&decode::parse_records(result.bytes).unwrap()));
@@ -43,12 +42,12 @@ fn full_range(flags: u16) -> Range {
 #[test]
 fn long_ranges_are_paginated_in_both_directions() {
     let kv = kv_with_keys(3_500);
-    let (ascending, count, turns) = read_all_pages(&kv, full_range(0));
-    assert_eq!((ascending.len(), count, turns), (3_500, 3_500, 4));
-    assert!(ascending.iter().enumerate().all(|(n, record)| record.key == key(n as u32)));
-    let (mut descending, count, _) = read_all_pages(&kv, full_range(flag::DESCEND));
-    descending.reverse();
-    assert_eq!((descending, count), (ascending, 3_500));
+    let (ascending_records, count, turns) = read_all_pages(&kv, full_range(0));
+    assert_eq!((ascending_records.len(), count, turns), (3_500, 3_500, 4));
+    assert!(ascending_records.iter().enumerate().all(|(n, record)| record.key == key(n as u32)));
+    let (mut descending_records, count, _) = read_all_pages(&kv, full_range(flag::DESCEND));
+    descending_records.reverse();
+    assert_eq!((descending_records, count), (ascending_records, 3_500));
     assert_eq!(read_all_pages(&kv, full_range(flag::COUNT_ONLY)).1, 3_500);
 }
 
@@ -56,25 +55,19 @@ fn long_ranges_are_paginated_in_both_directions() {
 #[test]
 fn a_page_reports_the_total_count_without_a_scan() {
     let mut kv = kv_with_keys(20_000);
-    let before = kv.revision();
+    let old_revision = kv.revision();
     for n in (0..3_000).step_by(3) {
-        apply(&mut kv, &Op::Delete(Delete { key: key(n), ..Delete::default() }));
+        apply(&mut kv, &Op::Delete(delete(key(n))));
     }
     (3..5_000).step_by(300).for_each(|n| drop(apply(&mut kv, &put(key(n), "again"))));
     (30_000..30_500).for_each(|n| drop(apply(&mut kv, &put(key(n), "new"))));
     let current_count = 20_000 - 1_000 + 10 + 500;
-    let loaded = reload(&mut kv);
-    for kv in [&kv, &loaded] {
-        for (revision, count) in [(0, current_count), (before, 20_000)] {
+    let loaded_kv = reload(&mut kv);
+    for kv in [&kv, &loaded_kv] {
+        for (revision, count) in [(0, current_count), (old_revision, 20_000)] {
             for flags in [flag::COUNT, flag::COUNT | flag::DESCEND, flag::COUNT_ONLY] {
-                let mut out = Vec::new();
-                kv.execute_query(
-                    &Query::Range(Range { revision, limit: 10, ..full_range(flags) }).encode(),
-                    &mut { VISITS_PER_TURN },
-                    &mut out,
-                );
-                let reply = Reply::decode(&mut &out[..]).unwrap();
-                let result = RangeResult::parse(reply.body).unwrap();
+                let bytes = read(kv, &Query::Range(Range { revision, limit: 10, ..full_range(flags) }));
+                let result = RangeResult::parse(decode_reply(&bytes).body).unwrap();
                 assert_eq!((result.count, result.next_key), (count, &[][..]), "at {revision}, {flags}");
             }
         }
@@ -93,7 +86,7 @@ fn response_size_is_limited() {
         assert!(turns >= 4, "{turns}");
     }
     let bytes = query_history(&kv, 1);
-    let reply = Reply::decode(&mut &bytes[..]).unwrap();
+    let reply = decode_reply(&bytes);
     assert_eq!(reply.flags, reply_flag::PARTIAL);
     assert_eq!(u64::from_le_bytes(reply.body[..8].try_into().unwrap()), 5);
 }
@@ -107,8 +100,8 @@ fn key_with_many_versions_does_not_exhaust_the_scan_budget() {
     for revision in [11, 12, 3_000, 0] {
         let (records, _, turns) = read_all_pages(&kv, Range { revision, ..full_range(0) });
         assert_eq!((records.len(), turns), (10, 1), "at revision {revision}");
-        let (descending, _, turns) = read_all_pages(&kv, Range { revision, ..full_range(flag::DESCEND) });
-        assert_eq!((descending.len(), turns), (10, 1), "at revision {revision}");
+        let (descending_records, _, turns) = read_all_pages(&kv, Range { revision, ..full_range(flag::DESCEND) });
+        assert_eq!((descending_records.len(), turns), (10, 1), "at revision {revision}");
     }
 }
 
@@ -118,35 +111,24 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
     query_history(&kv, 0);
     let op = Op::Delete(Delete { key: key(100), end: key(2_500), flags: flag::PREV_KV });
     let payload = op.clone().encode();
-    let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
-    let command = Command { envelope, payload: &payload };
-    let mut effects = Effects::new(true);
-    let revision = kv.revision();
-    let mut turns = 1;
-    while kv.apply(&ApplyContext::default(), &command, &mut effects) == Progress::Pending {
+    let (revision, mut effects, mut turns) = (kv.revision(), Effects::new(true), 1);
+    while kv.apply(&ApplyContext::default(), &command(WRITE, &payload), &mut effects) == Progress::Pending {
         turns += 1;
-        assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 2_600, "half a deletion is seen");
-        assert_eq!(read_all_pages(&kv, full_range(flag::DESCEND)).0.len(), 2_600, "half a deletion is seen");
+        assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 2_600, "a partial deletion is visible");
+        assert_eq!(read_all_pages(&kv, full_range(flag::DESCEND)).0.len(), 2_600, "a partial deletion is visible");
         let bytes = query_history(&kv, revision + 1);
-        assert_eq!(Reply::decode(&mut &bytes[..]).unwrap().body.len(), 16, "a partial deletion is visible");
+        assert_eq!(decode_reply(&bytes).body.len(), 16, "a partial deletion is visible");
     }
     assert!(turns >= 10, "{turns}");
     assert_eq!((kv.revision(), read_all_pages(&kv, full_range(0)).0.len()), (revision + 1, 200));
     let records = (100..2_500).map(|n| Rc::new(expected_record(n))).collect();
     assert_eq!(decode_result(&op, &effects.reply).0, OpResult::Deleted { count: 2_400, records, is_complete: true });
-    assert_eq!(EventGroup::decode(&mut &effects.changes[..]).map(|group| group.event_count), Some(2_400));
+    assert_eq!(event_groups(&effects.changes), [(revision + 1, 2_400)]);
 }
 
 fn expected_record(n: u32) -> ModelRecord {
-    let mod_revision = u64::from(n) + 2;
-    ModelRecord {
-        key: key(n),
-        value: n.to_le_bytes().into(),
-        mod_revision,
-        create_revision: mod_revision,
-        version: 1,
-        lease: 0,
-    }
+    let (mod_revision, value) = (u64::from(n) + 2, n.to_le_bytes().into());
+    ModelRecord { key: key(n), value, mod_revision, create_revision: mod_revision, version: 1, lease: 0 }
 }
 
 #[test]
@@ -159,8 +141,7 @@ fn a_transaction_may_span_more_than_a_turn() {
         Step::Delete(Delete { key: key(0), end: key(1_000), flags: 0 }),
         Step::Range(full_range(flag::COUNT_ONLY)),
     ];
-    let txn = Txn { nodes: vec![Node { then, ..Node::default() }] };
-    let op = Op::Txn(txn);
+    let op = txn(vec![], then);
     let OpResult::Txn(true, results) = decode_result(&op, &apply(&mut kv, &op).reply).0 else { panic!("refused") };
     let OpResult::Range { count: 2_501, records, more: true, .. } = &results[1] else { panic!("{:?}", results[1]) };
     assert_eq!((records.len(), &records[0].key[..]), (1, &b"key-new"[..]));
@@ -179,32 +160,28 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
     let revision = kv.revision();
     query_history(&kv, 0);
     let (mut effects, mut turns) = (Effects::new(true), 1);
-    let payload = 5u64.to_le_bytes();
-    let envelope = Envelope { realm: RealmId::Kv as u8, kind: EXPIRE, ..Envelope::default() };
-    while kv.apply(&ApplyContext::default(), &Command { envelope, payload: &payload }, &mut effects)
-        == Progress::Pending
-    {
+    while kv.apply(&ApplyContext::default(), &command(EXPIRE, &5u64.to_le_bytes()), &mut effects) == Progress::Pending {
         turns += 1;
         // Regression: the query returned the remaining keys as a complete list (seed realms/332).
         let bytes = read(&kv, &Query::Lease { lease: 5, keys: true, from: vec![] });
-        let reply = Reply::decode(&mut &bytes[..]).unwrap();
+        let reply = decode_reply(&bytes);
         assert_eq!((reply.flags, &reply.body[24..]), (reply_flag::PARTIAL, &[0, 0, 0, 0, 1, 0, 0, 0, 0][..]));
     }
     assert!(turns >= 6, "{turns}");
     assert_eq!((kv.revision(), kv.store.live_keys, kv.store.tables[store::LEASE_KEYS].len()), (revision + 1, 0, 0));
-    assert_eq!(EventGroup::decode(&mut &effects.changes[..]).map(|group| group.event_count), Some(1_500));
+    assert_eq!(event_groups(&effects.changes), [(revision + 1, 1_500)]);
 }
 
 #[test]
 fn history_is_returned_in_slices_without_gaps_or_duplicates() {
     let mut kv = kv_with_keys(1_700);
-    apply(&mut kv, &Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }));
+    apply(&mut kv, &Op::Delete(delete_all()));
     apply(&mut kv, &put("last", ""));
     let (mut revision, mut sub_revision, mut events, mut steps) = (1, 0, Vec::new(), 0);
     loop {
         let request = HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision, flags: 0 };
         let bytes = read(&kv, &Query::HistoryQuery(request));
-        let reply = Reply::decode(&mut &bytes[..]).unwrap();
+        let reply = decode_reply(&bytes);
         events.extend(decode_events(&reply.body[16..]).0.into_iter().map(|record| (record.mod_revision, record.key)));
         revision = u64::from_le_bytes(reply.body[..8].try_into().unwrap());
         sub_revision = u32::from_le_bytes(reply.body[8..12].try_into().unwrap());
@@ -222,19 +199,18 @@ fn history_is_returned_in_slices_without_gaps_or_duplicates() {
 #[test]
 fn compaction_applies_immediately_and_frees_incrementally() {
     let mut kv = kv_with_keys(3_000);
-    let mut effects = Effects::default();
     for n in 0..3_000 {
-        apply_kind(&mut kv, WRITE, &put(key(n), "new").encode(), &mut effects);
+        apply(&mut kv, &put(key(n), "new"));
     }
     let revision = kv.revision();
     apply(&mut kv, &Op::Compact { revision });
     let bytes = read(&kv, &Query::Range(Range { revision: revision - 1, ..full_range(0) }));
-    assert_eq!(Reply::decode(&mut &bytes[..]).unwrap().status, Status::Compacted);
+    assert_eq!(decode_reply(&bytes).status, Status::Compacted);
     let mut steps = 0;
     while kv.is_freeing {
-        let before = kv.store.freed_changes;
-        apply_kind(&mut kv, COMPACT_STEP, &[], &mut effects);
-        assert!(kv.store.freed_changes - before <= FREES_PER_STEP as u64);
+        let freed_before = kv.store.freed_changes;
+        apply_kind(&mut kv, COMPACT_STEP, &[]);
+        assert!(kv.store.freed_changes - freed_before <= FREES_PER_STEP as u64);
         steps += 1;
         kv = reload(&mut kv);
     }
@@ -248,15 +224,12 @@ fn compaction_applies_immediately_and_frees_incrementally() {
 #[test]
 fn watch_started_mid_write_resyncs_from_history() {
     let mut kv = kv_with_keys(3_000);
-    let payload = Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }).encode();
-    let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
-    let command = Command { envelope, payload: &payload };
-    let mut effects = Effects::default();
+    let payload = Op::Delete(delete_all()).encode();
+    let (command, mut effects) = (command(WRITE, &payload), Effects::default());
     assert_eq!(kv.apply(&ApplyContext::default(), &command, &mut effects), Progress::Pending);
     query_history(&kv, 0);
     while kv.apply(&ApplyContext::default(), &command, &mut effects) == Progress::Pending {}
-    let group = EventGroup::decode(&mut &effects.changes[..]).unwrap();
-    assert_eq!((group.event_count, group.revision), (EVENTS_OMITTED, kv.revision()));
+    assert_eq!(event_groups(&effects.changes), [(kv.revision(), EVENTS_OMITTED)]);
 }
 
 #[test]
@@ -264,12 +237,12 @@ fn an_oversized_event_group_is_flagged() {
     let mut kv = Kv::new();
     query_history(&kv, 0);
     let ops = (0..900).map(|n| put([vec![b'x'; 2_000], key(n)].concat(), "")).collect();
-    apply_kind(&mut kv, WRITE, &Write { ops }.encode(), &mut Effects::default());
-    let effects = apply(&mut kv, &Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }));
+    apply_kind(&mut kv, WRITE, &Write { ops }.encode());
+    let effects = apply(&mut kv, &Op::Delete(delete_all()));
     let group = EventGroup::decode(&mut &effects.changes[..]).unwrap();
     assert_eq!((group.event_count, group.bytes.len(), group.revision), (EVENTS_OMITTED, 0, kv.revision()));
     let bytes = query_history(&kv, kv.revision());
-    let reply = Reply::decode(&mut &bytes[..]).unwrap();
+    let reply = decode_reply(&bytes);
     assert!(reply.flags == reply_flag::PARTIAL && decode_events(&reply.body[16..]).0.len() > 200);
 }
 
@@ -280,13 +253,10 @@ fn repeated_scans_in_a_transaction_are_limited() {
         apply(&mut kv, &Op::Put(Put { key: n.to_be_bytes().into(), ..Put::default() }));
     }
     let read = Step::Range(Range { key: vec![0], end: vec![0], min_mod: u64::MAX, ..Range::default() });
-    for step in [read, Step::Delete(Delete { key: vec![0], end: vec![0], flags: 0 })] {
-        let payload = Op::Txn(Txn { nodes: vec![Node { then: vec![step; 128], ..Node::default() }] }).encode();
-        let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
-        let ctx = ApplyContext { level: crate::level::LIMITS_LEVEL, ..ApplyContext::default() };
-        let mut effects = Effects::new(true);
-        let turns = (0..).take_while(|_| kv.apply(&ctx, &command, &mut effects) == Progress::Pending).count();
-        assert!((10..150).contains(&turns), "{turns}");
+    for step in [read, Step::Delete(delete_all())] {
+        let payload = txn(vec![], vec![step; 128]).encode();
+        let (_, turns) = apply_all_turns(&mut kv, at_level(LIMITS_LEVEL), command(WRITE, &payload));
+        assert!((11..=150).contains(&turns), "{turns}");
     }
 }
 
@@ -295,12 +265,8 @@ fn the_values_that_a_transaction_keeps_count_towards_its_size() {
     let mut kv = Kv::new();
     (0..6).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 1 << 20])));
     let then = (0..6).map(|n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() })).collect();
-    let payload = Op::Txn(Txn { nodes: vec![Node { then, ..Node::default() }] }).encode();
-    let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
-    let (ctx, mut effects) =
-        (ApplyContext { level: crate::level::LIMITS_LEVEL, ..ApplyContext::default() }, Effects::new(true));
-    while kv.apply(&ctx, &command, &mut effects) == Progress::Pending {}
-    assert_eq!(Reply::decode(&mut &effects.reply[..]).unwrap().status, Status::TooLarge);
+    let (effects, _) = apply_all_turns(&mut kv, at_level(LIMITS_LEVEL), command(WRITE, &txn(vec![], then).encode()));
+    assert_eq!(decode_reply(&effects.reply).status, Status::TooLarge);
 }
 
 #[test]
@@ -308,14 +274,10 @@ fn sorted_ranges_share_one_limit_from_feature_level_4() {
     let mut kv = Kv::new();
     (0..3).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 600_000])));
     let read = Step::Range(Range { sort: Sort::Value, limit: 1, ..full_range(flag::KEYS_ONLY) });
-    let payload = Op::Txn(Txn { nodes: vec![Node { then: vec![read; 3], ..Node::default() }] }).encode();
-    let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
+    let payload = txn(vec![], vec![read; 3]).encode();
     for (level, expected) in [(3, [true; 3]), (4, [false, false, true])] {
-        let mut effects = Effects::new(true);
-        while kv.apply(&ApplyContext { level, ..ApplyContext::default() }, &command, &mut effects) == Progress::Pending
-        {
-        }
-        let mut steps = Reply::decode(&mut &effects.reply[..]).unwrap().body;
+        let (effects, _) = apply_all_turns(&mut kv, at_level(level), command(WRITE, &payload));
+        let mut steps = decode_reply(&effects.reply).body;
         let is_truncated = [(); 3].map(|()| Reply::decode(&mut steps).unwrap().flags & reply_flag::PARTIAL != 0);
         assert_eq!(is_truncated, expected, "level {level}");
     }

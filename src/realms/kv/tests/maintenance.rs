@@ -3,23 +3,13 @@
 use super::*;
 
 fn maintain(kv: &mut Kv, op: &MaintenanceOp) -> (Status, Vec<u64>) {
-    let mut effects = Effects::new(true);
-    apply_kind(kv, MAINTAIN, &op.encode(), &mut effects);
-    let reply = Reply::decode(&mut &effects.reply[..]).unwrap();
+    let effects = apply_kind(kv, MAINTAIN, &op.encode());
+    let reply = decode_reply(&effects.reply);
     (reply.status, reply.body.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect())
 }
 
-fn status(kv: &mut Kv, op: &Op) -> Status {
-    let reply = apply(kv, op).reply;
-    Reply::decode(&mut &reply[..]).unwrap().status
-}
-
-fn txn(step: Step) -> Op {
-    Op::Txn(Txn { nodes: vec![Node { then: vec![step], ..Node::default() }] })
-}
-
-fn delete(key: &str) -> Delete {
-    Delete { key: key.into(), ..Delete::default() }
+fn single_step(step: Step) -> Op {
+    txn(vec![], vec![step])
 }
 
 /// A second replica, reloaded from a snapshot halfway through, must reject the same write.
@@ -48,17 +38,17 @@ fn a_write_over_the_quota_raises_the_alarm() {
     assert_eq!(maintain(&mut kv, &MaintenanceOp::ListAlarms { kind: 0 }), (Status::Ok, vec![alarm::NO_SPACE, 77]));
 
     // Operations that add no data still work, and there is no automatic compaction.
-    let Op::Put(inner) = put("a", "1") else { unreachable!() };
-    assert_eq!(status(&mut kv, &txn(Step::Put(inner))), Status::NoSpace);
+    let Op::Put(inner_put) = put("a", "1") else { unreachable!() };
+    assert_eq!(status(&mut kv, &single_step(Step::Put(inner_put))), Status::NoSpace);
     assert_eq!(status(&mut kv, &Op::Grant(Grant::default())), Status::NoSpace);
-    assert_eq!(status(&mut kv, &txn(Step::Delete(delete("cold")))), Status::Ok);
+    assert_eq!(status(&mut kv, &single_step(Step::Delete(delete("cold")))), Status::Ok);
     assert_eq!(status(&mut kv, &Op::Delete(delete("hot"))), Status::Ok);
     kv.on_become_leader(Nanos(0));
     assert_eq!(kv.next_deadline(), Nanos::MAX);
     let revision = kv.revision();
     assert_eq!(status(&mut kv, &Op::Compact { revision }), Status::Ok);
     while kv.is_freeing {
-        apply_kind(&mut kv, COMPACT_STEP, &[], &mut Effects::default());
+        apply_kind(&mut kv, COMPACT_STEP, &[]);
     }
 
     // There is space again, but the alarm stays until an operator clears it.
@@ -82,7 +72,7 @@ fn the_corruption_alarm_blocks_writes() {
     for op in [
         put("a", "1"),
         Op::Delete(delete("k")),
-        txn(Step::Delete(delete("k"))),
+        single_step(Step::Delete(delete("k"))),
         Op::Grant(Grant::default()),
         Op::Revoke { lease: 7 },
         Op::Compact { revision: 1 },
@@ -90,20 +80,12 @@ fn the_corruption_alarm_blocks_writes() {
         assert_eq!(status(&mut kv, &op), Status::Corrupt, "{op:?}");
     }
     let range = Range { key: b"k".into(), ..Range::default() };
-    assert_eq!(status(&mut kv, &txn(Step::Range(range))), Status::Ok);
+    assert_eq!(status(&mut kv, &single_step(Step::Range(range))), Status::Ok);
 
     // An expired lease survives, and its expiry is proposed again.
-    let due_commands = |kv: &mut Kv, ms| {
-        let mut due_commands = Vec::new();
-        kv.poll_due_commands(Nanos::from_millis(ms), 10, &mut due_commands);
-        for (kind, payload) in &due_commands {
-            apply_kind(kv, *kind, payload, &mut Effects::default());
-        }
-        due_commands.len()
-    };
-    assert_eq!((due_commands(&mut kv, 10_000), due_commands(&mut kv, 19_999), kv.revision()), (1, 0, 2));
+    assert_eq!((apply_due_commands(&mut kv, 10_000), apply_due_commands(&mut kv, 19_999), kv.revision()), (1, 0, 2));
     maintain(&mut kv, &MaintenanceOp::ClearAlarm(corrupt));
-    assert_eq!((due_commands(&mut kv, 20_000), kv.revision()), (1, 3));
+    assert_eq!((apply_due_commands(&mut kv, 20_000), kv.revision()), (1, 3));
 }
 
 /// A new leader compacts according to the samples of time and revision that it took as a follower. The schedule itself is tested
@@ -112,29 +94,19 @@ fn the_corruption_alarm_blocks_writes() {
 fn leader_compacts_periodically() {
     let second = 1_000_000_000;
     let mut kv = Kv::new();
-    maintain(
-        &mut kv,
-        &MaintenanceOp::SetPolicy(StoragePolicy {
-            retention: Retention::Period(10 * second),
-            ..StoragePolicy::default()
-        }),
-    );
-    let write_at = |kv: &mut Kv, seconds: u64| {
-        let ctx = ApplyContext { ticks: Nanos(seconds * second), level: 2, ..ApplyContext::default() };
-        let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
-        let payload = &put("k", "v").encode();
-        assert_eq!(kv.apply(&ctx, &Command { envelope, payload }, &mut Effects::default()), Progress::Done);
-    };
-    (1..=15).for_each(|seconds| write_at(&mut kv, seconds));
-    let now = Nanos(15 * second);
-    kv.on_become_leader(now);
+    let policy = StoragePolicy { retention: Retention::Period(10 * second), ..StoragePolicy::default() };
+    maintain(&mut kv, &MaintenanceOp::SetPolicy(policy));
+    for seconds in 1..=15 {
+        let ctx = ApplyContext { ticks: Nanos(seconds * second), ..at_level(2) };
+        assert_eq!(apply_all_turns(&mut kv, ctx, command(WRITE, &put("k", "v").encode())).1, 1);
+    }
+    kv.on_become_leader(Nanos(15 * second));
     assert_eq!(kv.next_deadline(), Nanos(0));
-    let mut due_commands = Vec::new();
-    kv.poll_due_commands(now, 10, &mut due_commands);
+    let commands = due_commands(&mut kv, 15_000);
     // The write made at t = 4 s is now 11 s old, which exceeds the retention period of 10 s.
-    assert_eq!(due_commands, [(WRITE, Op::Compact { revision: 4 }.encode())]);
-    assert_eq!(kv.next_deadline(), Nanos(16 * second), "it is proposed once");
-    apply_kind(&mut kv, WRITE, &due_commands[0].1, &mut Effects::default());
+    assert_eq!(commands, [(WRITE, Op::Compact { revision: 4 }.encode())]);
+    assert_eq!(kv.next_deadline(), Nanos(16 * second), "the compaction is proposed once");
+    apply_kind(&mut kv, WRITE, &commands[0].1);
     assert_eq!(kv.compact_revision(), 4);
 }
 
@@ -152,21 +124,15 @@ fn only_one_downgrade_runs_at_a_time() {
 fn writes_resume_after_a_deletion_that_exceeds_the_budget() {
     let mut kv = Kv::new();
     let run = |kv: &mut Kv, kind, payload: &[u8]| {
-        let ctx = ApplyContext { level: crate::machine::FEATURE_LEVEL, ..ApplyContext::default() };
-        let envelope = Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() };
-        let mut effects = Effects::new(true);
-        while kv.apply(&ctx, &Command { envelope, payload }, &mut effects) == Progress::Pending {}
-        Reply::decode(&mut &effects.reply[..]).unwrap().status
+        decode_reply(&apply_all_turns(kv, at_level(FEATURE_LEVEL), command(kind, payload)).0.reply).status
     };
     (0..200).for_each(|n| _ = run(&mut kv, WRITE, &put([n], vec![0; 1_000]).encode()));
     run(&mut kv, SET_BUDGET, &100_000u64.to_le_bytes());
-    run(&mut kv, WRITE, &Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }).encode());
+    run(&mut kv, WRITE, &Op::Delete(delete_all()).encode());
     assert_eq!(run(&mut kv, WRITE, &put("a", "b").encode()), Status::NoSpace);
     for _ in 0..2 {
         while kv.next_deadline() == Nanos(0) {
-            let mut due_commands = Vec::new();
-            kv.poll_due_commands(Nanos(0), 10, &mut due_commands);
-            due_commands.into_iter().for_each(|(kind, payload)| _ = run(&mut kv, kind, &payload));
+            due_commands(&mut kv, 0).into_iter().for_each(|(kind, payload)| _ = run(&mut kv, kind, &payload));
         }
         assert_eq!(run(&mut kv, WRITE, &put("a", "b").encode()), Status::Ok);
     }

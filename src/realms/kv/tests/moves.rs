@@ -3,11 +3,12 @@
 use super::*;
 use crate::kv::move_state::{ForwardedRequest, MOVE, MoveOp, Phase};
 
-fn apply_move_as(kv: &mut Kv, owner: u64, command: &MoveOp) -> (Status, u16, Vec<u8>) {
-    let mut effects = Effects::new(true);
-    assert_eq!(apply_kind(kv, MOVE, &command.encode(owner), &mut effects), 1, "one turn");
-    let reply = Reply::decode(&mut &effects.reply[..]).unwrap();
-    (reply.status, reply.flags, effects.changes)
+/// Returns the status and the flags of the reply.
+fn apply_move_as(kv: &mut Kv, owner: u64, op: &MoveOp) -> (Status, u16) {
+    let (effects, turns) = apply_all_turns(kv, ApplyContext::default(), command(MOVE, &op.encode(owner)));
+    assert_eq!(turns, 1);
+    let reply = decode_reply(&effects.reply);
+    (reply.status, reply.flags)
 }
 
 fn apply_move(kv: &mut Kv, command: MoveOp) -> Status {
@@ -23,10 +24,8 @@ fn apply_all_ok(kv: &mut Kv, commands: impl IntoIterator<Item = MoveOp>) {
 /// Returns a realm that follows an empty source cluster.
 fn following_kv() -> Kv {
     let mut kv = Kv::new();
-    apply_all_ok(
-        &mut kv,
-        [MoveOp::Claim, MoveOp::Start { cluster_id: 7 }, MoveOp::Loaded { revision: 1, compacted: 0 }],
-    );
+    let load = [MoveOp::Claim, MoveOp::Start { cluster_id: 7 }, MoveOp::Loaded { revision: 1, compacted: 0 }];
+    apply_all_ok(&mut kv, load);
     kv
 }
 
@@ -42,10 +41,8 @@ fn changes_after(kv: &Kv, revision: u64) -> Vec<((u64, u32), Vec<u8>)> {
 
 fn follow_put(after: u64, revision: u64) -> MoveOp {
     let (mut changes, key) = (Vec::new(), revision.to_be_bytes());
-    put_change(
-        &KeyChange::new((revision, 0), Record { create_revision: revision, version: 1, ..Record::from_key(&key) }),
-        &mut changes,
-    );
+    let record = Record { create_revision: revision, version: 1, ..Record::from_key(&key) };
+    put_change(&KeyChange::new((revision, 0), record), &mut changes);
     MoveOp::Follow { after: (after, 0), changes, complete_revision: revision }
 }
 
@@ -63,19 +60,16 @@ fn split_revision_is_never_partially_visible() {
         let all_changes = changes_after(&source, 1);
         let (mut rest, mut after) = (&all_changes[..], (1, 0));
         while !rest.is_empty() {
-            let part;
-            (part, rest) = rest.split_at(rng.between(1, 4).min(rest.len() as u64) as usize);
+            let (part, remainder) = rest.split_at(rng.between(1, 4).min(rest.len() as u64) as usize);
+            rest = remainder;
             let next = rest.first().map_or((source.revision() + 1, 0), |change| change.0);
             let changes = part.iter().flat_map(|change| change.1.clone()).collect();
             apply_all_ok(&mut copy, [MoveOp::Follow { after, changes, complete_revision: next.0 - 1 }]);
             after = (next.0 - 1, next.1);
             copy = if rng.chance(0.2) { reload(&mut copy) } else { copy };
             let query_at = |revision| Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() });
-            assert_eq!(
-                read(&copy, &query_at(0))[reply::HEADER_BYTES..],
-                read(&source, &query_at(after.0))[reply::HEADER_BYTES..],
-                "seed {seed}"
-            );
+            let (actual, expected) = (read(&copy, &query_at(0)), read(&source, &query_at(after.0)));
+            assert_eq!(decode_reply(&actual).body, decode_reply(&expected).body, "seed {seed}");
         }
         assert_eq!((changes_after(&copy, 1), &copy.move_state.verification), (all_changes, &None), "seed {seed}");
 
@@ -117,16 +111,12 @@ fn permissions_are_checked_before_forwarding_a_write() {
         AuthSnapshot { enabled: true, revision: 5, users: vec![("ann".into(), Vec::new(), vec!["r".into()])], roles };
     apply_all_ok(&mut kv, [MoveOp::SetAuth { users, secret: [1; 32] }]);
     let mut write = |key: &str| {
-        let (envelope, mut effects) =
-            (Envelope { kind: WRITE, principal: 1, ..Envelope::default() }, Effects::new(true));
-        let payload = put(key, "1").encode();
-        let _ = kv.apply(&ApplyContext::default(), &Command { envelope, payload: &payload }, &mut effects);
-        let reply = Reply::decode(&mut &effects.reply[..]).unwrap();
-        (
-            reply.status,
-            ForwardedRequest::parse(reply.body)
-                .map(|forwarded| (forwarded.is_auth_enabled, forwarded.payload == payload)),
-        )
+        let (envelope, payload) =
+            (Envelope { kind: WRITE, principal: 1, ..Envelope::default() }, put(key, "1").encode());
+        let (effects, _) = apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload: &payload });
+        let reply = decode_reply(&effects.reply);
+        let request = ForwardedRequest::parse(reply.body);
+        (reply.status, request.map(|request| (request.is_auth_enabled, request.payload == payload)))
     };
     assert_eq!([write("own"), write("other")], [(Status::Moved, Some((true, true))), (Status::Denied, None)]);
     assert_eq!(kv.revision(), 1);
@@ -138,7 +128,7 @@ fn history_is_kept_for_rollback_until_it_would_block_writes() {
     apply_all_ok(&mut kv, [MoveOp::Fence, MoveOp::TakeOver { revision: 1 }]);
     kv.budget = 1 << 20;
     let write_and_compact = |kv: &mut Kv| {
-        assert_eq!(Reply::decode(&mut &apply(kv, &put("hot", vec![0; 1000])).reply[..]).unwrap().status, Status::Ok);
+        assert_eq!(status(kv, &put("hot", vec![0; 1000])), Status::Ok);
         apply(kv, &Op::Compact { revision: kv.revision() });
     };
     (0..700).for_each(|_| write_and_compact(&mut kv));

@@ -25,8 +25,7 @@ fn leased_put(key: &[u8]) -> Op {
 }
 
 fn leased_puts_txn(keys: impl Iterator<Item = Vec<u8>>) -> Op {
-    let puts = keys.map(|key| Step::Put(Put { key, lease: LEASE, ..Put::default() }));
-    Op::Txn(Txn { nodes: vec![Node { then: puts.collect(), ..Node::default() }] })
+    txn(vec![], keys.map(|key| Step::Put(Put { key, lease: LEASE, ..Put::default() })).collect())
 }
 
 fn numbered_keys(count: usize) -> Vec<Vec<u8>> {
@@ -35,12 +34,9 @@ fn numbered_keys(count: usize) -> Vec<Vec<u8>> {
 
 /// Applies a command as `user`. Returns the reply's status and the number of turns.
 fn apply_as(kv: &mut Kv, user: u32, kind: u8, payload: &[u8]) -> (Status, u32) {
-    let envelope = Envelope { realm: RealmId::Kv as u8, kind, principal: user, ..Envelope::default() };
-    let (mut effects, mut turns) = (Effects::new(true), 1);
-    while kv.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects) == Progress::Pending {
-        turns += 1;
-    }
-    (Reply::decode(&mut &effects.reply[..]).unwrap().status, turns)
+    let envelope = Envelope { kind, principal: user, ..Envelope::default() };
+    let (effects, turns) = apply_all_turns(kv, ApplyContext::default(), Command { envelope, payload });
+    (decode_reply(&effects.reply).status, turns)
 }
 
 /// Regression: 128 puts on a lease with 30,000 keys visited 3,840,000 keys in one turn.
@@ -60,18 +56,17 @@ fn a_transaction_checks_its_lease_once_instead_of_per_key() {
 fn a_lease_check_with_many_permissions_takes_several_turns() {
     let keys = numbered_keys(5 * VISITS_PER_TURN);
     let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
-    let (first, last) = (&keys[0], keys.last().unwrap());
+    let (first_key, last_key) = (&keys[0], keys.last().unwrap());
     let update = |lease| {
-        let put = PutRef { key: first, lease, ..PutRef::default() };
+        let put = PutRef { key: first_key, lease, ..PutRef::default() };
         let mut payload = Vec::new();
         GuardedPut { put, revision: 0, get_on_failure: false }.write(&mut payload);
         payload
     };
-    let renewals = [[LEASE, u64::from(USER)], [LEASE, u64::from(USER)]].as_flattened().to_vec();
-    let renewals: Vec<u8> = renewals.into_iter().flat_map(u64::to_le_bytes).collect();
+    let renewals = [LEASE, u64::from(USER)].map(u64::to_le_bytes).as_flattened().repeat(2);
     let cases = [
-        (WRITE, leased_put(first).encode(), 6),
-        (WRITE, leased_puts_txn([first.clone(), last.clone()].into_iter()).encode(), 6),
+        (WRITE, leased_put(first_key).encode(), 6),
+        (WRITE, leased_puts_txn([first_key.clone(), last_key.clone()].into_iter()).encode(), 6),
         (UPDATE, update(LEASE), 6),
         (UPDATE, update(0), 1),
         (RENEW, renewals, 11),
@@ -84,14 +79,14 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     assert_eq!(apply_as(&mut kv, USER, WRITE, &cases[0].1), (Status::Denied, 1));
     assert_eq!(apply_as(&mut kv, USER, UPDATE, &cases[2].1), (Status::Denied, 1));
     assert_eq!(apply_as(&mut kv, USER, WRITE, &Op::Revoke { lease: LEASE }.encode()), (Status::Denied, 1));
-    assert_eq!(apply_as(&mut kv, USER, WRITE, &put(first.clone(), "").encode()), (Status::Ok, 1));
+    assert_eq!(apply_as(&mut kv, USER, WRITE, &put(first_key.clone(), "").encode()), (Status::Ok, 1));
 }
 
 /// The result must match that of a check of every key.
 #[test]
 fn the_lease_check_agrees_with_checking_each_key() {
     let mut rng = Rng::new(9);
-    let mut allowed = 0;
+    let mut allowed_count = 0;
     let mut random_key = |max: u64| vec![b'a' + rng.below(max) as u8; 1 + rng.below(2) as usize];
     for _ in 0..300 {
         let keys: Vec<Vec<u8>> = (0..3).map(|_| random_key(8)).collect();
@@ -102,26 +97,24 @@ fn the_lease_check_agrees_with_checking_each_key() {
         let mut kv = kv_with_permissions(permissions.iter().cloned(), &keys);
         let is_allowed = |key: &Vec<u8>| permissions.iter().any(|(from, end)| in_range(key, from, end));
         let expected = if keys.iter().all(is_allowed) { Status::Ok } else { Status::Denied };
-        allowed += u32::from(expected == Status::Ok);
+        allowed_count += u32::from(expected == Status::Ok);
         let status = apply_as(&mut kv, USER, WRITE, &Op::Revoke { lease: LEASE }.encode()).0;
         assert_eq!(status, expected, "{keys:?} {permissions:?}");
     }
-    assert!((30..270).contains(&allowed), "{allowed}");
+    assert!((30..270).contains(&allowed_count), "{allowed_count}");
 }
 
 fn apply_auth(kv: &mut Kv, op: &AuthOp) {
-    let mut effects = Effects::new(true);
-    apply_kind(kv, AUTH, &op.encode(), &mut effects);
-    assert_eq!(Reply::decode(&mut &effects.reply[..]).unwrap().status, Status::Ok, "{op:?}");
+    assert_eq!(decode_reply(&apply_kind(kv, AUTH, &op.encode()).reply).status, Status::Ok, "{op:?}");
 }
 
 /// Regression: native keep-alives carry no user, so an unauthorised client could keep a dead holder's lock alive.
 #[test]
 fn keep_alive_does_not_renew_with_auth_enabled() {
-    for auth_enabled in [false, true] {
+    for is_auth_enabled in [false, true] {
         let mut kv = Kv::new();
         apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
-        if auth_enabled {
+        if is_auth_enabled {
             let root = || b"root".to_vec();
             apply_auth(&mut kv, &AuthOp::UserAdd { name: root(), hash: Vec::new() });
             apply_auth(&mut kv, &AuthOp::UserGrant { name: root(), role: root() });
@@ -129,8 +122,10 @@ fn keep_alive_does_not_renew_with_auth_enabled() {
         }
         kv.on_become_leader(Nanos(0));
         assert!(kv.keep_alive(7, Nanos::from_millis(5_000)), "the lease is not reported as gone");
-        let mut due_commands = Vec::new();
-        kv.poll_due_commands(Nanos::from_millis(10_000), 10, &mut due_commands);
-        assert_eq!(due_commands.len(), usize::from(auth_enabled), "authentication: {auth_enabled}");
+        assert_eq!(
+            due_commands(&mut kv, 10_000).len(),
+            usize::from(is_auth_enabled),
+            "authentication: {is_auth_enabled}"
+        );
     }
 }

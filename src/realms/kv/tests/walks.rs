@@ -12,13 +12,17 @@ pub fn check_walk(kv: &Kv, model: &Model) {
     expected.extend(clone_records(model.events(model.compacted + 1)));
     let (view, mut cursor) = (kv.read_view(), HistoryCursor::default());
     for _ in 0..2 {
-        let (mut records, mut last) = (Vec::new(), (0, 0));
+        let (mut records, mut last_revision) = (Vec::new(), (0, 0));
         let mut check = |change: &KeyChange<'_>| {
-            assert!(std::mem::replace(&mut last, change.revision) < change.revision);
+            assert!(std::mem::replace(&mut last_revision, change.revision) < change.revision);
             records.push(to_model_record(change.record));
             for revision in model.compacted..=model.revision {
-                let newest = model.get_at(change.record.key, revision).map(Rc::as_ref);
-                assert_eq!(change.is_current_at(revision), newest == records.last(), "{change:?} at {revision}");
+                let newest_version = model.get_at(change.record.key, revision).map(Rc::as_ref);
+                assert_eq!(
+                    change.is_current_at(revision),
+                    newest_version == records.last(),
+                    "{change:?} at {revision}"
+                );
             }
         };
         while !view.walk(&mut cursor, &mut 7, &mut check) {}
@@ -69,8 +73,8 @@ fn assert_even_steps(kv: &Kv) {
             }
         }
     }
-    let (longest, total) = (*times.iter().max().unwrap(), times.iter().sum::<Duration>());
-    assert!(longest < total / 20, "one of {} slices takes {longest:?} of {total:?}", times.len());
+    let (longest_time, total) = (*times.iter().max().unwrap(), times.iter().sum::<Duration>());
+    assert!(longest_time < total / 20, "one of {} slices takes {longest_time:?} of {total:?}", times.len());
 }
 
 /// Regression: a single step visited all versions of 1,000 keys.

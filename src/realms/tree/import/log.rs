@@ -6,15 +6,13 @@
 //! body = session i64, cxid i32, zxid i64, time i64, kind i32, record, optional digest (version i32, value i64)
 //! ```
 
-use super::{ImportError, acl_or_open, adler32};
+use super::{CONTAINER_OWNER, ImportError, TTL_OWNER_MASK, acl_or_open, adler32};
 use crate::tree::jute::{self, DecodeError, Reader, strings};
 use crate::tree::ops::op;
 
 const MAGIC: i32 = i32::from_be_bytes(*b"ZKLG");
 const VERSION: i32 = 2;
 const HEADER_BYTES: usize = 16;
-const CONTAINER_OWNER: i64 = i64::MIN;
-const TTL_OWNER_MASK: i64 = -1 << 56;
 
 /// One transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,35 +27,22 @@ pub struct Entry<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Txn<'a> {
     /// Creates a znode. `owner` is `None` for an ephemeral znode of the entry's session.
-    Create {
-        path: &'a [u8],
-        data: Option<&'a [u8]>,
-        acl: Vec<u8>,
-        owner: Option<i64>,
-        parent_cversion: i32,
-    },
-    Delete {
-        path: &'a [u8],
-    },
-    SetData {
-        path: &'a [u8],
-        data: Option<&'a [u8]>,
-        version: i32,
-    },
-    SetAcl {
-        path: &'a [u8],
-        acl: Vec<u8>,
-        version: i32,
-    },
-    CreateSession {
-        timeout_ms: i32,
-    },
-    CloseSession {
-        paths: Vec<&'a [u8]>,
-    },
+    Create { path: &'a [u8], data: Option<&'a [u8]>, acl: Vec<u8>, owner: Option<i64>, parent_cversion: i32 },
+    /// Deletes a znode, at a client's request or because it was an empty container.
+    Delete { path: &'a [u8] },
+    /// Writes a znode's data. `version` is the version after the write.
+    SetData { path: &'a [u8], data: Option<&'a [u8]>, version: i32 },
+    /// Writes a znode's ACL. `version` is the ACL's version after the write.
+    SetAcl { path: &'a [u8], acl: Vec<u8>, version: i32 },
+    /// Opens the entry's session.
+    CreateSession { timeout_ms: i32 },
+    /// Ends the entry's session. `paths` lists its ephemeral znodes, but only since ZooKeeper 3.6.
+    CloseSession { paths: Vec<&'a [u8]> },
+    /// Several transactions that share the entry's zxid.
     Multi(Vec<Txn<'a>>),
     /// A successful `check`, which changes nothing.
     Check,
+    /// A request that failed. It has a zxid, but changes nothing.
     Failed,
 }
 
@@ -67,7 +52,7 @@ pub enum LogItem<'a> {
     Entry(Entry<'a>),
     /// The regular end of the file.
     End,
-    /// An incomplete entry. This is normal at the end of the newest file, and means damage anywhere else.
+    /// An incomplete entry. A torn entry is normal at the end of the newest file, and indicates corruption in any other file.
     Torn,
 }
 
@@ -104,21 +89,14 @@ impl<'a> LogReader<'a> {
 
     pub fn next_item(&mut self) -> Result<LogItem<'a>, ImportError> {
         let rest = &self.bytes[self.offset..];
-        let Some((header, tail)) = rest.split_first_chunk::<12>() else {
-            return Ok(if rest.iter().all(|&byte| byte == 0) { LogItem::End } else { LogItem::Torn });
-        };
+        if rest.iter().all(|&byte| byte == 0) {
+            return Ok(LogItem::End);
+        }
+        let Some((header, tail)) = rest.split_first_chunk::<12>() else { return Ok(LogItem::Torn) };
         let checksum = i64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
         let length = i32::from_be_bytes(header[8..].try_into().expect("four bytes"));
-        if length == 0 {
-            return Ok(if rest.iter().all(|&byte| byte == 0) { LogItem::End } else { LogItem::Torn });
-        }
-        let Some((body, end_marker)) = usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length))
-        else {
-            return Ok(LogItem::Torn);
-        };
-        if end_marker.first() != Some(&b'B') {
-            return Ok(LogItem::Torn);
-        }
+        let parts = usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length));
+        let Some((body @ [_, ..], [b'B', ..])) = parts else { return Ok(LogItem::Torn) };
         let actual = adler32(body);
         if actual != checksum {
             let reason = format!("the entry has checksum {actual:#x}, but its header says {checksum:#x}");
@@ -160,7 +138,7 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, in_multi: bool) -> jute::Re
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
             let (path, data) = (path(reader)?, reader.bytes()?);
             let acl = acl_or_open(reader.acl_vector()?);
-            let ephemeral = matches!(kind, op::CREATE | op::CREATE2) && reader.bool()?;
+            let is_ephemeral = matches!(kind, op::CREATE | op::CREATE2) && reader.bool()?;
             // Releases before 3.4 did not write this field.
             let parent_cversion = match reader.rest().len() {
                 0 => -1,
@@ -169,8 +147,8 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, in_multi: bool) -> jute::Re
             };
             let owner = match kind {
                 op::CREATE_CONTAINER => Some(CONTAINER_OWNER),
-                op::CREATE_TTL => Some(TTL_OWNER_MASK | reader.i64()?),
-                _ if ephemeral => None,
+                op::CREATE_TTL => Some(TTL_OWNER_MASK as i64 | reader.i64()?),
+                _ if is_ephemeral => None,
                 _ => Some(0),
             };
             Txn::Create { path, data, acl, owner, parent_cversion }

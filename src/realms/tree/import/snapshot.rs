@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::{ImportError, ImportState, Node, acl_or_open, adler32};
-use crate::tree::jute::Reader;
+use crate::tree::jute::{self, Reader};
 
 pub const MAGIC: i32 = i32::from_be_bytes(*b"ZKSN");
 pub const VERSION: i32 = 2;
@@ -44,24 +44,21 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
     }
     let mut acls: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
     for _ in 0..cursor.i32()? {
-        let number = cursor.i64()?;
-        let offset = cursor.offset();
-        let vector = cursor.reader.acl_vector().map_err(|error| ImportError::malformed(offset, error))?;
-        acls.insert(number, acl_or_open(vector).into());
+        let acl_id = cursor.i64()?;
+        acls.insert(acl_id, acl_or_open(cursor.read(Reader::acl_vector)?).into());
     }
     loop {
         let offset = cursor.offset();
-        let path = cursor.bytes()?.ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
+        let path = cursor.read(Reader::bytes)?.ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
         if path == b"/" {
             break;
         }
-        let data = cursor.bytes()?.map(<[u8]>::to_vec);
-        let acl_id = cursor.i64()?;
-        let acl = match acl_id {
+        let data = cursor.read(Reader::bytes)?.map(<[u8]>::to_vec);
+        let acl = match cursor.i64()? {
             OPEN_ACL_ID => acl_or_open(None).into(),
             // A fuzzy snapshot may refer to an ACL id that it does not define. Such an ACL denies all access, unless the log
             // replaces it.
-            number => acls.get(&number).cloned().unwrap_or_default(),
+            acl_id => acls.get(&acl_id).cloned().unwrap_or_default(),
         };
         let node = Node {
             data,
@@ -95,36 +92,33 @@ impl<'a> Cursor<'a> {
         self.bytes.len() - self.reader.rest().len()
     }
 
-    fn i32(&mut self) -> Result<i32, ImportError> {
+    /// Reads one field, and adds its offset to any error.
+    fn read<T>(&mut self, decode: impl FnOnce(&mut Reader<'a>) -> jute::Result<T>) -> Result<T, ImportError> {
         let offset = self.offset();
-        self.reader.i32().map_err(|error| ImportError::malformed(offset, error))
+        decode(&mut self.reader).map_err(|error| ImportError::malformed(offset, error))
+    }
+
+    fn i32(&mut self) -> Result<i32, ImportError> {
+        self.read(Reader::i32)
     }
 
     fn i64(&mut self) -> Result<i64, ImportError> {
-        let offset = self.offset();
-        self.reader.i64().map_err(|error| ImportError::malformed(offset, error))
-    }
-
-    fn bytes(&mut self) -> Result<Option<&'a [u8]>, ImportError> {
-        let offset = self.offset();
-        self.reader.bytes().map_err(|error| ImportError::malformed(offset, error))
+        self.read(Reader::i64)
     }
 
     /// Verifies a seal: the checksum of all preceding bytes, including earlier seals.
     fn verify_seal(&mut self) -> Result<(), ImportError> {
         let offset = self.offset();
-        let (checksum, end_marker) = (self.i64()?, self.bytes()?);
+        let (checksum, end_marker) = (self.i64()?, self.read(Reader::bytes)?);
         if end_marker != Some(b"/") {
             return Err(ImportError::new(offset, "the checksum is missing"));
         }
         let actual = adler32(&self.bytes[..offset]);
-        match actual == checksum {
-            true => Ok(()),
-            false => Err(ImportError::new(
-                offset,
-                format!("the data has checksum {actual:#x}, but the file says {checksum:#x}"),
-            )),
+        if actual != checksum {
+            let reason = format!("the data has checksum {actual:#x}, but the file says {checksum:#x}");
+            return Err(ImportError::new(offset, reason));
         }
+        Ok(())
     }
 
     /// Skips the optional trailers. They have no tags, so only the remaining length identifies them.
@@ -159,14 +153,12 @@ impl<'a> Cursor<'a> {
         if version >= 2 {
             return Err(ImportError::new(offset, format!("{remaining} unexpected bytes after the checksum")));
         }
-        self.bytes()?;
+        self.read(Reader::bytes)?;
         self.verify_seal()?;
-        match self.reader.rest().len() {
-            0 => Ok(()),
-            _ => {
-                self.i64()?;
-                self.verify_seal()
-            }
+        if !self.reader.rest().is_empty() {
+            self.i64()?;
+            self.verify_seal()?;
         }
+        Ok(())
     }
 }

@@ -39,11 +39,8 @@ fn replay_is_idempotent() {
     assert!(!replayed_once.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
     // A fuzzy snapshot that contains all transactions, but is named after zxid 0.
-    let mut replayed_twice = ImportState {
-        nodes: replayed_once.nodes.clone(),
-        sessions: replayed_once.sessions.clone(),
-        ..ImportState::default()
-    };
+    let (nodes, sessions) = (replayed_once.nodes.clone(), replayed_once.sessions.clone());
+    let mut replayed_twice = ImportState { nodes, sessions, ..ImportState::default() };
     replay(&mut replayed_twice);
     assert_eq!(replayed_twice.nodes, replayed_once.nodes);
     assert_eq!(replayed_twice.sessions, replayed_once.sessions);
@@ -82,9 +79,7 @@ fn the_owner_field_determines_the_node_kind() {
 #[test]
 fn checksums_match_zookeeper() {
     assert_eq!(adler32(b"Wikipedia"), 0x11e6_0398);
-    let mut crc = Crc32::default();
-    crc.update(b"123456789");
-    assert_eq!(!crc.0, 0xcbf4_3926);
+    assert_eq!(crc32(&[b"1234", b"56789"]), 0xcbf4_3926);
 }
 
 #[test]

@@ -42,10 +42,11 @@ impl<'a> ListRequest<'a> {
                 _ => None,
             };
         }
-        match op {
-            op::LIST_WITH_DATA => (request.with_stats, request.with_data) = (reader.bool()?, reader.bool()?),
-            op::LIST_RECURSIVE => request.limit = reader.i32()? as u32,
-            _ => {}
+        if op == op::LIST_WITH_DATA {
+            request.with_stats = reader.bool()?;
+            request.with_data = reader.bool()?;
+        } else if op == op::LIST_RECURSIVE {
+            request.limit = reader.i32()? as u32;
         }
         Ok(request)
     }
@@ -63,7 +64,7 @@ impl<'a> ListRequest<'a> {
         Ok(())
     }
 
-    /// The scans that build the response. Each has a column and a key prefix, which is `None` if the column was not requested.
+    /// The scans that build the response. Each scan has a column and a key prefix, which is `None` if the column was not requested.
     fn scans(&self, path: &[u8]) -> Vec<(Column, Option<Vec<u8>>)> {
         if self.op == op::LIST_RECURSIVE {
             return paths::descendant_prefixes(path).into_iter().map(|prefix| (Column::Paths, Some(prefix))).collect();
@@ -101,7 +102,8 @@ impl Tree {
         for (column, prefix) in request.scans(path).into_iter().skip(cursor.pass) {
             // Each scan starts a new vector, except that all `Paths` scans share one.
             if cursor.key.is_empty() && (column != Column::Paths || cursor.pass == 0) {
-                (cursor.bytes, cursor.count) = ((out.len() - cursor.start) as u64, 0);
+                cursor.bytes = (out.len() - cursor.start) as u64;
+                cursor.count = 0;
                 out.put_i32(0);
             }
             let mut write_entry = |cursor: &mut QueryCursor, name: &[u8], node: Node<'_>| {

@@ -2,7 +2,7 @@
 
 use super::world::{World, create_record, digest, versioned_record};
 use crate::Realm;
-use crate::disk_tests::Stream;
+use crate::tests::MemoryDisk;
 use crate::tree::jute::Write;
 use crate::tree::ops::{kind, op};
 use crate::tree::{NODES, acl};
@@ -16,12 +16,11 @@ fn paths() -> impl Iterator<Item = String> {
 fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
     let results = [true, false].map(|should_evict| {
         let mut world = World::new();
-        world.create("/t", 0).unwrap();
-        world.create("/zookeeper/quota/t", 0).unwrap();
+        world.create_all(&["/t", "/zookeeper/quota/t"], 0);
         for path in paths() {
             world.apply_request(op::CREATE, &create_record(&path, &vec![0; 1_000_000], acl::OPEN, 1));
         }
-        world.disk = should_evict.then(|| Stream::evict(&mut world.tree.tables_mut()[NODES]));
+        world.disk = should_evict.then(|| MemoryDisk::evict(&mut world.tree.tables_mut()[NODES]));
         let result = request(&mut world);
         assert!(world.tree.tables()[NODES].cached_pages() < 10);
         (result, digest(&mut world.tree), world.events)

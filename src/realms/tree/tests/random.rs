@@ -1,73 +1,39 @@
 //! Applies random commands, and checks that replicas stay equal and the tree stays consistent.
 
 use quorate_base::Rng;
-use quorate_state::Table;
-use quorate_state::table::Builder;
 
-use super::super::Tree;
 use super::super::acl;
-use super::super::jute::{Stat, Write};
 use super::super::ops::op;
 use super::super::store::table;
 use super::world::*;
+use crate::tests::copy_tables;
 use crate::{QueryCursor, Realm};
-
-fn copy_table(table: &Table) -> Table {
-    let mut builder = Builder::new();
-    let mut frozen = table.freeze();
-    let mut key = Vec::new();
-    while let Some((stored_key, value)) = frozen.next() {
-        stored_key.copy_to(&mut key);
-        builder.push(&key, value).unwrap();
-    }
-    builder.finish()
-}
 
 /// Applies a random command. It uses only a few paths, so that most commands hit an existing znode.
 fn random_command(world: &mut World, rng: &mut Rng) {
     let names = ["/a", "/b", "/a/x", "/a/y", "/b/x", "/a/x/z", "/c"];
     let path = *rng.pick(&names);
-    let acls = [
-        acl::OPEN.to_vec(),
-        acl::READ_ONLY.to_vec(),
-        encode_acl(31, "digest", "u:h"),
-        encode_acl(7, "ip", "127.0.0.1"),
-    ];
-    let acl = rng.pick(&acls).clone();
+    let custom_acls = [encode_acl(31, "digest", "u:h"), encode_acl(7, "ip", "127.0.0.1")];
+    let acl = *rng.pick(&[acl::OPEN, acl::READ_ONLY, &custom_acls[0], &custom_acls[1]]);
     let random_op = |rng: &mut Rng| -> (i32, Vec<u8>) {
         let path = *rng.pick(&names);
         match rng.below(8) {
             5 => (op::TRY_REMOVE, versioned_record(path, -1)),
             6 => (*rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]), versioned_record(path, 2)),
-            0 | 1 => (op::CREATE2, create_record(path, b"12", &acl, rng.below(5) as i32)),
+            0 | 1 => (op::CREATE2, create_record(path, b"12", acl, rng.below(5) as i32)),
             2 => (op::DELETE, versioned_record(path, -1)),
             3 => (op::CHECK, versioned_record(path, rng.below(3) as i32)),
-            _ => {
-                let mut record = Vec::new();
-                record.put_bytes(path.as_bytes());
-                record.put_bytes(&vec![7; rng.below(300) as usize]);
-                record.put_i32(-1);
-                (op::SET_DATA, record)
-            }
+            _ => (op::SET_DATA, set_data_record(path, Some(&vec![7; rng.below(300) as usize]), -1)),
         }
     };
     match rng.below(12) {
-        0 => {
-            let session = world.open_session();
-            world.session = session;
-        }
+        0 => world.session = world.open_session(),
         1 if rng.chance(0.3) => {
             let old = world.session;
             world.session = world.open_session();
             world.expire(old);
         }
-        2 => {
-            let mut record = Vec::new();
-            record.put_bytes(path.as_bytes());
-            record.extend_from_slice(&acl);
-            record.put_i32(-1);
-            world.apply_request(op::SET_ACL, &record);
-        }
+        2 => drop(world.apply_request(op::SET_ACL, &set_acl_record(path, acl, -1))),
         3..6 => {
             let parts: Vec<_> = (0..rng.between(1, 5)).map(|_| random_op(rng)).collect();
             world.multi(&parts);
@@ -92,9 +58,8 @@ fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
         let [mut first, mut second] = worlds;
         assert_eq!(digest(&mut first.tree), digest(&mut second.tree), "seed {seed}");
         assert_eq!(first.events, second.events, "seed {seed}");
-        let tables: Vec<Table> = second.tree.tables().iter().map(copy_table).collect();
-        second.tree = Tree::new();
-        tables.into_iter().zip(second.tree.tables_mut()).for_each(|(new, slot)| *slot = new);
+        let old_tree = std::mem::take(&mut second.tree);
+        copy_tables(&old_tree, &mut second.tree);
         assert_eq!(second.tree.rebuild(), Ok(()));
         for _ in 0..200 {
             random_command(&mut first, &mut rngs[0]);
@@ -111,8 +76,14 @@ fn check_consistency(world: &World) {
     let mut total = 1;
     let mut stack = vec!["/".to_string()];
     while let Some(path) = stack.pop() {
-        let stat = world.stat_ignoring_acl(&path);
-        let children = world.tree_children(&path);
+        let (stat, mut children) = (world.tree.store.node(path.as_bytes()).unwrap().stat(), Vec::new());
+        let add_child = |name: &[u8]| children.push(String::from_utf8_lossy(name).into_owned());
+        assert!(world.tree.store.children(
+            path.as_bytes(),
+            &mut QueryCursor::default(),
+            &mut { usize::MAX },
+            add_child
+        ));
         assert_eq!(stat.num_children as usize, children.len(), "{path}");
         if stat.ephemeral_owner != 0 {
             assert!(world.tree.sessions.get(stat.ephemeral_owner as u64).is_some(), "{path} has no owner");
@@ -121,17 +92,4 @@ fn check_consistency(world: &World) {
         stack.extend(children.iter().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
     }
     assert_eq!(total, world.tree.store.tables[table::NODES].len());
-}
-
-impl World {
-    fn stat_ignoring_acl(&self, path: &str) -> Stat {
-        self.tree.store.node(path.as_bytes()).unwrap().stat()
-    }
-
-    fn tree_children(&self, path: &str) -> Vec<String> {
-        let mut names = Vec::new();
-        let collect = |name: &[u8]| names.push(String::from_utf8_lossy(name).into_owned());
-        assert!(self.tree.store.children(path.as_bytes(), &mut QueryCursor::default(), &mut { usize::MAX }, collect));
-        names
-    }
 }

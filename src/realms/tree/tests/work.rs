@@ -19,9 +19,9 @@ fn world_with_tree(bytes: usize, children: usize) -> World {
 
 /// Runs the parts and then a check that fails. Returns the first error, which is `NO_NODE` if all parts were executed.
 fn first_error(world: &mut World, parts: &[(i32, Vec<u8>)]) -> i32 {
-    let before = digest(&mut world.tree)[0];
+    let old_digest = digest(&mut world.tree)[0];
     let (_, body) = world.multi(&[parts, &[(op::CHECK, versioned_record("/none", -1))]].concat());
-    assert_eq!(digest(&mut world.tree)[0], before);
+    assert_eq!(digest(&mut world.tree)[0], old_digest);
     multi_errors(&body).into_iter().find(|err| *err != code::OK).unwrap()
 }
 
@@ -77,17 +77,17 @@ fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
 
 #[test]
 fn a_multi_read_does_not_scan_without_limit() {
-    let (world, ephemeral) = (world_with_tree(0, 2000), 2);
-    assert_eq!(list_repeatedly(&world, ephemeral, 10), code::OK);
-    assert_eq!(list_repeatedly(&world, ephemeral, 300), code::SYSTEM_ERROR);
+    let (world, ephemeral_only) = (world_with_tree(0, 2000), 2);
+    assert_eq!(list_repeatedly(&world, ephemeral_only, 10), code::OK);
+    assert_eq!(list_repeatedly(&world, ephemeral_only, 300), code::SYSTEM_ERROR);
 }
 
 /// When a part fails, it discards the output that it wrote in earlier turns. The response then shrinks during a turn, which the
 /// query must tolerate.
 #[test]
 fn a_part_of_a_multi_read_can_fail_in_a_later_turn() {
-    let (mut world, persistent) = (world_with_tree(0, 300), 1);
-    let hidden = create_record("/t/z", b"", &encode_acl(acl::perm::WRITE, "world", "anyone"), 0);
-    assert_eq!(world.apply_request(op::CREATE, &hidden).0, code::OK);
-    assert_eq!(list_repeatedly(&world, persistent, 1), code::OK);
+    let (mut world, persistent_only) = (world_with_tree(0, 300), 1);
+    let hidden_child = create_record("/t/z", b"", &encode_acl(acl::perm::WRITE, "world", "anyone"), 0);
+    assert_eq!(world.apply_request(op::CREATE, &hidden_child).0, code::OK);
+    assert_eq!(list_repeatedly(&world, persistent_only, 1), code::OK);
 }

@@ -20,7 +20,7 @@ pub struct World {
     pub ids: AuthIdSet,
     pub events: Vec<String>,
     /// The simulated disk that holds the evicted znodes. `None` if all znodes are in memory.
-    pub disk: Option<std::sync::Arc<crate::disk_tests::Stream>>,
+    pub disk: Option<std::sync::Arc<crate::tests::MemoryDisk>>,
 }
 
 /// The error code and the body.
@@ -49,6 +49,11 @@ impl World {
         u64::from_be_bytes(body[..8].try_into().unwrap())
     }
 
+    /// Moves a session to the current origin. Returns the error code.
+    pub fn attach_session(&mut self, id: u64) -> i32 {
+        self.apply_command(kind::ATTACH_SESSION, &[&id.to_be_bytes()[..], &10_000i32.to_be_bytes()].concat()).0
+    }
+
     /// Advances time by the session's timeout and expires it.
     pub fn expire(&mut self, id: u64) {
         self.ctx.ticks = self.ctx.ticks.plus(Nanos::from_millis(10_000));
@@ -58,24 +63,16 @@ impl World {
     pub fn apply_command(&mut self, kind: u8, payload: &[u8]) -> Reply {
         self.ctx.index = self.ctx.index.next();
         self.ctx.wall_ms += 1;
-        let envelope = Envelope {
-            realm: 2,
-            kind,
-            session: self.session,
-            origin: self.origin,
-            sequence: self.ctx.index.0,
-            ..Envelope::default()
-        };
-        let mut effects = Effects::new(true);
-        let command = Command { envelope, payload };
-        let mut flow = Progress::Pending;
-        while flow == Progress::Pending {
+        let envelope = Envelope { kind, session: self.session, origin: self.origin, ..Envelope::default() };
+        let (command, mut effects) = (Command { envelope, payload }, Effects::new(true));
+        let mut progress = Progress::Pending;
+        while progress == Progress::Pending {
             if let Some(disk) = &self.disk {
-                let mut wants = Vec::new();
-                self.tree.request_leaves(&command, &mut wants);
-                disk.load_leaves(&mut self.tree.tables_mut()[crate::tree::NODES], wants);
+                let mut requests = Vec::new();
+                self.tree.request_leaves(&command, &mut requests);
+                disk.load_leaves(&mut self.tree.tables_mut()[crate::tree::NODES], requests);
             }
-            flow = self.tree.apply(&self.ctx, &command, &mut effects);
+            progress = self.tree.apply(&self.ctx, &command, &mut effects);
             self.disk.iter().for_each(|disk| disk.end_turn());
         }
         if !effects.changes.is_empty() {
@@ -99,14 +96,15 @@ impl World {
     pub fn apply_request(&mut self, opcode: i32, record: &[u8]) -> Reply {
         let payload = [self.ids.bytes(), record].concat();
         // Every write of every test also checks that its precheck agrees with apply.
-        let (_, predicted) =
+        let (_, precheck_reply) =
             self.query(internal_op::PRECHECK, &precheck::encode_record(self.ctx.level, opcode, record));
         let (err, body) = self.apply_command(opcode as u8, &payload);
-        if predicted.is_empty() {
+        if precheck_reply.is_empty() {
             assert!(err != code::NO_AUTH || opcode == op::REMOVE_RECURSIVE, "a denied write passes its precheck");
         } else if ![code::SESSION_EXPIRED, code::SESSION_MOVED, code::MARSHALLING_ERROR].contains(&err) {
-            let predicted = if err == code::NO_AUTH { acl::split_denied_path(&predicted).0 } else { &predicted };
-            assert_eq!(predicted[8..], [&err.to_be_bytes(), &body[..]].concat());
+            let precheck_reply =
+                if err == code::NO_AUTH { acl::split_denied_path(&precheck_reply).0 } else { &precheck_reply };
+            assert_eq!(precheck_reply[8..], [&err.to_be_bytes(), &body[..]].concat());
         }
         (err, body)
     }
@@ -119,16 +117,18 @@ impl World {
         }
     }
 
+    pub fn create_all(&mut self, paths: &[&str], flags: i32) {
+        for path in paths {
+            self.create(path, flags).unwrap();
+        }
+    }
+
     pub fn delete(&mut self, path: &str, version: i32) -> i32 {
         self.apply_request(op::DELETE, &versioned_record(path, version)).0
     }
 
     pub fn set(&mut self, path: &str, data: &[u8], version: i32) -> Result<Stat, i32> {
-        let mut record = Vec::new();
-        record.put_bytes(path.as_bytes());
-        record.put_bytes(data);
-        record.put_i32(version);
-        let (err, body) = self.apply_request(op::SET_DATA, &record);
+        let (err, body) = self.apply_request(op::SET_DATA, &set_data_record(path, Some(data), version));
         if err == 0 { Ok(Stat::read(&mut Reader::new(&body)).unwrap()) } else { Err(err) }
     }
 
@@ -174,26 +174,35 @@ impl World {
 }
 
 pub fn create_record(path: &str, data: &[u8], acl: &[u8], flags: i32) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path.as_bytes());
-    record.put_bytes(data);
-    record.extend_from_slice(acl);
-    record.put_i32(flags);
-    record
+    [&encode_path(path)[..], &encode_bytes(data), acl, &flags.to_be_bytes()].concat()
 }
 
-pub fn versioned_record(path: &str, version: i32) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path.as_bytes());
+pub fn set_data_record(path: &str, data: Option<&[u8]>, version: i32) -> Vec<u8> {
+    let mut record = encode_path(path);
+    record.put_nullable(data);
     record.put_i32(version);
     record
 }
 
+pub fn set_acl_record(path: &str, acl: &[u8], version: i32) -> Vec<u8> {
+    [&encode_path(path)[..], acl, &version.to_be_bytes()].concat()
+}
+
+pub fn versioned_record(path: &str, version: i32) -> Vec<u8> {
+    [&encode_path(path)[..], &version.to_be_bytes()].concat()
+}
+
+/// The record of a read that sets no watch.
 pub fn read_record(path: &str) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path.as_bytes());
-    record.put_bool(false);
-    record
+    [encode_path(path), vec![0]].concat()
+}
+
+fn encode_path(path: &str) -> Vec<u8> {
+    encode_bytes(path.as_bytes())
+}
+
+fn encode_bytes(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as i32).to_be_bytes(), bytes].concat()
 }
 
 pub fn encode_acl(perms: i32, scheme: &str, id: &str) -> Vec<u8> {
@@ -208,15 +217,15 @@ pub fn encode_acl(perms: i32, scheme: &str, id: &str) -> Vec<u8> {
 /// The errors that a failed multi's results carry.
 pub fn multi_errors(body: &[u8]) -> Vec<i32> {
     let mut reader = Reader::new(body);
-    let mut errs = Vec::new();
+    let mut errors = Vec::new();
     loop {
-        let (opcode, done, err) = (reader.i32().unwrap(), reader.bool().unwrap(), reader.i32().unwrap());
-        if done {
-            return errs;
+        let (opcode, is_done, err) = (reader.i32().unwrap(), reader.bool().unwrap(), reader.i32().unwrap());
+        if is_done {
+            return errors;
         }
         assert_eq!(opcode, op::ERROR);
         assert_eq!(reader.i32(), Ok(err));
-        errs.push(err);
+        errors.push(err);
     }
 }
 

@@ -1,0 +1,116 @@
+//! Helpers that the tests of all realms share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use quorate_base::Nanos;
+use quorate_state::checkpoint::{
+    self, CheckpointIndex, CheckpointWriter, CorruptionError, EvictionCursor, LeafLoader, LeafReader, PartId,
+    StateParts, SummaryFn,
+};
+use quorate_state::table::Builder;
+use quorate_state::{Command, Envelope, History, PrefetchSet, Table};
+
+use crate::reply::Reply;
+use crate::{ApplyContext, Effects, Progress, Realm};
+
+const EXTENT_BYTES: u64 = 4096;
+
+pub fn command(kind: u8, payload: &[u8]) -> Command<'_> {
+    Command { envelope: Envelope { kind, ..Envelope::default() }, payload }
+}
+
+/// Applies a command completely. Returns its effects and the number of turns.
+pub fn apply_all_turns(realm: &mut impl Realm, ctx: ApplyContext, command: Command<'_>) -> (Effects, u32) {
+    let (mut effects, mut turns) = (Effects::new(true), 1);
+    while realm.apply(&ctx, &command, &mut effects) == Progress::Pending {
+        turns += 1;
+    }
+    (effects, turns)
+}
+
+/// Decodes the first reply in `bytes`.
+pub fn decode_reply(mut bytes: &[u8]) -> Reply<'_> {
+    Reply::decode(&mut bytes).unwrap()
+}
+
+/// Returns up to 1,024 commands that are due at `now_ms`.
+pub fn due_commands(realm: &mut impl Realm, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
+    let mut commands = Vec::new();
+    realm.poll_due_commands(Nanos::from_millis(now_ms), 1024, &mut commands);
+    commands
+}
+
+/// Copies the tables of one realm into another, record by record, as loading a snapshot does.
+pub fn copy_tables(source: &impl Realm, target: &mut impl Realm) {
+    for (table, copy) in source.tables().iter().zip(target.tables_mut()) {
+        let (mut frozen, mut builder) = (table.freeze(), Builder::new());
+        while let Some((key, value)) = frozen.next() {
+            builder.push(&key.to_vec(), value).unwrap();
+        }
+        *copy = builder.finish();
+    }
+}
+
+struct SingleTable<'a>(&'a mut Table);
+
+impl StateParts for SingleTable<'_> {
+    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
+        vec![([0, 0], Some(|_, _| None))]
+    }
+    fn table(&mut self, _: PartId) -> &mut Table {
+        self.0
+    }
+    fn histories(&self) -> Vec<(PartId, &History)> {
+        Vec::new()
+    }
+    fn is_busy(&self) -> bool {
+        false
+    }
+}
+
+/// A disk in memory that holds the evicted leaves of one table.
+pub struct MemoryDisk {
+    bytes: Vec<u8>,
+    bytes_read: AtomicUsize,
+}
+
+impl LeafReader for MemoryDisk {
+    fn read(&self, offset: u64, len: usize) -> Vec<u8> {
+        self.bytes_read.fetch_add(len, Ordering::Relaxed);
+        self.bytes[offset as usize..][..len].to_vec()
+    }
+    fn on_fatal_damage(&self, _: &CorruptionError) {}
+}
+
+impl MemoryDisk {
+    /// Writes a checkpoint of `table` to a new disk, and evicts all leaves.
+    pub fn evict(table: &mut Table) -> Arc<MemoryDisk> {
+        let (mut parts, mut index) = (SingleTable(table), CheckpointIndex::new(EXTENT_BYTES));
+        let (mut writer, mut bytes) = (CheckpointWriter::begin(&mut index, &mut parts, 1, u64::MAX), Vec::new());
+        loop {
+            match writer.step(&mut index, &mut parts) {
+                checkpoint::WriteStep::Extent(_, block) => bytes.extend_from_slice(&block),
+                checkpoint::WriteStep::Done { .. } => break writer.commit(&mut index),
+                _ => {}
+            }
+        }
+        let (disk, mut cursor) = (Arc::new(MemoryDisk { bytes, bytes_read: 0.into() }), EvictionCursor::default());
+        index.attach(&mut parts, &(disk.clone() as Arc<dyn LeafReader>));
+        (0..2).for_each(|_| while !index.evict(&mut cursor, &mut parts) {});
+        disk
+    }
+
+    pub fn load_leaves(&self, table: &mut Table, requests: PrefetchSet) {
+        for request in requests {
+            let bytes = self.read(request.offset(), request.leaf_ref.location.len as usize);
+            LeafLoader::default().load(&mut SingleTable(table), request, request.offset(), &bytes).unwrap();
+        }
+    }
+
+    /// Asserts that less than 16 MiB were read since the last call.
+    pub fn end_turn(&self) {
+        let bytes_read = self.bytes_read.swap(0, Ordering::Relaxed);
+        assert!(bytes_read < 16 << 20, "one turn has read {} MiB", bytes_read >> 20);
+    }
+}
