@@ -87,7 +87,7 @@ impl Settings {
 
 /// A violated invariant: ephemeral znodes have outlived their session.
 #[derive(Debug, thiserror::Error)]
-#[error("session {session:x} has ended, but still has {count} ephemeral znodes")]
+#[error("session {session:x} is over and has {count} ephemerals")]
 pub struct OrphanedEphemerals {
     session: u64,
     count: usize,
