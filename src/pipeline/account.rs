@@ -46,11 +46,8 @@ impl MemoryAccount {
     pub fn usage_by_category(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let total = |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
         let budgets = [("forwarded", &self.forward_budget), ("handshakes", &self.handshake_budget)];
-        CATEGORIES
-            .into_iter()
-            .enumerate()
-            .map(move |(index, name)| (name, total(index)))
-            .chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
+        let categories = CATEGORIES.into_iter().enumerate().map(move |(index, name)| (name, total(index)));
+        categories.chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
     }
 
     /// One edge's share of a queue budget. Writes, reads, replies and spare buffers each get a sixteenth of the limit.

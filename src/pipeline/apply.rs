@@ -59,6 +59,7 @@ pub struct Apply {
     queue: VecDeque<Batch>,
     /// How far the first batch of the queue is applied.
     cursor: Cursor,
+    /// The total work so far, in the unit of `quorate_base::work`.
     work: usize,
     applied: Index,
     /// The log position of the last applied batch.
@@ -74,6 +75,7 @@ pub struct Apply {
     is_leader: bool,
     /// The epoch that this node is about to lead. Once its first batch is applied, all earlier commits are applied too.
     leading_epoch: Option<Epoch>,
+    /// The cluster time, which drives the timers of sessions and leases.
     ticks: Nanos,
     /// On the leader, a pair of local time and the corresponding cluster time. `ticks` is next updated from it at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
@@ -104,11 +106,14 @@ pub struct Apply {
     /// On the leader, the number of timer commands that are proposed but not yet applied.
     pending_timer_commands: usize,
     reads: ReadState,
-    stateless: bool,
+    /// The number of records that reads may visit per turn.
+    read_records_per_turn: usize,
+    /// Whether the state is missing, because no checkpoint has been loaded yet or the state was dropped.
+    is_stateless: bool,
     digest_interval: u64,
     /// Whether the current batch contains the first command of a newly started node, which triggers a digest comparison.
     has_first_command: bool,
-    halted: bool,
+    is_halted: bool,
     /// Alarms of the kv realm that this process has logged.
     alarms: Vec<Alarm>,
     /// The time, size and envelope of the largest command in this round of the event loop.
@@ -140,9 +145,9 @@ impl Apply {
         digest_interval: u64,
         channels: ApplyChannels,
     ) -> Apply {
-        let outcomes = channels.edges.iter().map(|_| Outcomes::default()).collect();
-        let deferred_reads = channels.edges.iter().map(|_| DeferredReads::default()).collect();
         Apply {
+            outcomes: channels.edges.iter().map(|_| Outcomes::default()).collect(),
+            deferred_reads: channels.edges.iter().map(|_| DeferredReads::default()).collect(),
             machine,
             node_id,
             boot,
@@ -153,7 +158,6 @@ impl Apply {
             applied: base.index,
             last_applied: base,
             now: Nanos(0),
-            deferred_reads,
             sent_early: false,
             waiting_reads: BTreeMap::new(),
             is_leader: false,
@@ -170,7 +174,6 @@ impl Apply {
             request_ids: RequestIds::default(),
             pending_backups: Vec::new(),
             effects: Effects::default(),
-            outcomes,
             changes: Changes::default(),
             applied_sequences: Vec::new(),
             pending_resets: Vec::new(),
@@ -179,10 +182,11 @@ impl Apply {
             feature_level: 1,
             pending_timer_commands: 0,
             reads: ReadState::default(),
-            stateless: base.index.0 > 0,
+            read_records_per_turn: reads::READ_RECORDS_PER_TURN,
+            is_stateless: base.index.0 > 0,
             digest_interval,
             has_first_command: false,
-            halted: false,
+            is_halted: false,
             alarms: Vec::new(),
             largest_command: (Nanos(0), 0, Envelope::default()),
             cluster_view: Arc::default(),
@@ -204,7 +208,7 @@ impl Apply {
 
     /// The digest of the state at `applied`; `None` while a batch is only partly applied, or the state is missing.
     pub fn digest(&mut self) -> Option<u128> {
-        (self.is_between_batches() && self.loader.is_none() && !self.stateless).then(|| self.machine.digest())
+        (self.is_between_batches() && self.loader.is_none() && !self.is_stateless).then(|| self.machine.digest())
     }
 
     fn is_between_batches(&self) -> bool {
@@ -228,14 +232,14 @@ impl Apply {
             || self.channels.order.0.can_flush()
     }
 
-    /// Whether there is a state that is not being replaced.
+    /// Whether the stage may apply commands and serve reads, which requires a state that is not being replaced.
     fn is_serving(&self) -> bool {
-        self.loader.is_none() && !self.stateless && !self.halted && self.pending_resets.is_empty()
+        self.loader.is_none() && !self.is_stateless && !self.is_halted && self.pending_resets.is_empty()
     }
 
     /// Whether a queued batch is so large that applying it takes longer than handing pending I/O requests to the kernel.
     pub fn has_large_batch(&mut self) -> bool {
-        if self.halted {
+        if self.is_halted {
             return false;
         }
         self.drain_order_messages();
@@ -245,7 +249,7 @@ impl Apply {
     pub fn turn(&mut self, now: Nanos) -> Turn {
         self.now = now;
         let is_flushed = self.channels.order.0.flush();
-        if self.halted {
+        if self.is_halted {
             let deadline = if is_flushed { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
             return Turn { has_more_work: false, deadline };
         }
@@ -255,8 +259,8 @@ impl Apply {
         self.drain_order_messages();
         self.tick(now);
         self.notify_state_reset();
-        let (mut timer_at, could_serve_reads, position_before) =
-            (Nanos::MAX, self.can_serve_local_reads(), (self.applied, self.cursor.offset));
+        let (could_serve_reads, position_before) = (self.can_serve_local_reads(), (self.applied, self.cursor.offset));
+        let mut timer_at = Nanos::MAX;
         if self.is_serving() {
             self.revoke_views();
             self.begin_reads();
@@ -291,18 +295,25 @@ impl Apply {
         } else {
             now.plus(channel::RETRY_INTERVAL)
         };
-        let can_progress = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
-        let can_progress = can_progress || self.has_servable_reads() && !self.machine.is_partially_applied();
-        let can_progress = can_progress && self.is_serving() && self.has_output_capacity();
-        let can_progress = can_progress && (self.machine.is_partially_applied() || !self.awaits_leaves(Waiter::Query));
-        let can_progress =
-            can_progress || !self.pending_resets.is_empty() || !could_serve_reads && self.can_serve_local_reads();
+        let has_ready_reads = !could_serve_reads && self.can_serve_local_reads();
+        let can_progress = self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
         let has_more_work =
-            std::mem::take(&mut self.notified_order) || can_progress && !self.halted || checkpoint_at <= now;
+            std::mem::take(&mut self.notified_order) || can_progress && !self.is_halted || checkpoint_at <= now;
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
         let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
         Turn { has_more_work, deadline: deadline.min(checkpoint_at).min(timer_at) }
+    }
+
+    /// Whether another turn could apply a command or serve a read without new input.
+    fn can_continue(&self) -> bool {
+        let can_apply = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
+        // A partly applied command runs before all reads. Otherwise a query that waits for a leaf blocks both.
+        let has_runnable_work = match self.machine.is_partially_applied() {
+            true => can_apply,
+            false => (can_apply || self.has_servable_reads()) && !self.awaits_leaves(Waiter::Query),
+        };
+        has_runnable_work && self.is_serving() && self.has_output_capacity()
     }
 
     /// Notifies the edges of a replaced state, before any new outcomes are sent. Retries later if an edge's channel is full.
@@ -341,7 +352,10 @@ impl Apply {
                         self.ticks = Nanos(0);
                     }
                 }
-                ApplyIn::Clock { local_time: time, ticks } => (self.clock, self.tick_at) = (Some((time, ticks)), time),
+                ApplyIn::Clock { local_time, ticks } => {
+                    self.clock = Some((local_time, ticks));
+                    self.tick_at = local_time;
+                }
                 ApplyIn::QuorumCapacity(bytes) => self.machine.set_size_limit(bytes),
                 ApplyIn::KeepAlives { from, time, ids } => {
                     self.ticks = self.ticks.max(time);
@@ -381,14 +395,15 @@ impl Apply {
         }
         self.work += (COMMANDS_PER_TURN - budget) * work::COMMAND_COST;
         if self.applied > applied_before {
-            let (applied_sequences, size) =
-                (std::mem::take(&mut self.applied_sequences), self.machine.update_size_estimate());
-            self.channels.order.0.send_or_queue(ApplyOut::Applied {
-                index: self.applied,
-                applied_sequences,
-                state_size: size,
-            });
+            self.report_applied();
         }
+    }
+
+    /// Reports the applied index, and the sequence numbers applied since the last report, to the order stage.
+    fn report_applied(&mut self) {
+        let (index, state_size) = (self.applied, self.machine.update_size_estimate());
+        let applied_sequences = std::mem::take(&mut self.applied_sequences);
+        self.channels.order.0.send_or_queue(ApplyOut::Applied { index, applied_sequences, state_size });
     }
 
     /// Applies the commands of `batch` from the cursor on, as far as `budget` allows. Returns true when the whole batch is
@@ -443,19 +458,17 @@ impl Apply {
     /// Applies one command and collects its changes and its outcome. Returns false if the command needs another turn.
     fn apply_command(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<bool, ApplyError> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
-        let is_local = origin.node() == self.node_id && origin.boot() == self.boot;
         let edge_index = usize::from(origin.edge_id());
-        let is_local = is_local && edge_index < self.outcomes.len();
-        let is_new = match self.machine.apply(ctx, command, is_local, &mut self.effects) {
-            Ok(ApplyResult::Pending) => return Ok(false),
-            Ok(ApplyResult::Done) => true,
-            Ok(ApplyResult::Dropped(_)) => false, // A duplicate, whose first copy produced the outcome.
-            Err(error) => return Err(error.into()),
+        let is_local = origin.node() == self.node_id && origin.boot() == self.boot && edge_index < self.outcomes.len();
+        let is_new = match self.machine.apply(ctx, command, is_local, &mut self.effects)? {
+            ApplyResult::Pending => return Ok(false),
+            ApplyResult::Done => true,
+            ApplyResult::Dropped(_) => false, // A duplicate, whose first copy produced the outcome.
         };
         self.has_first_command |= is_new && sequence == 1;
         let bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
         if bytes > self.largest_command.1 {
-            (self.largest_command.1, self.largest_command.2) = (bytes, command.envelope);
+            self.largest_command = (self.largest_command.0, bytes, command.envelope);
         }
         if !self.effects.changes.is_empty() {
             self.changes.bytes.extend_from_slice(&self.effects.changes);
@@ -487,18 +500,19 @@ impl Apply {
             if outcomes.items.is_empty() && changes.items.is_empty() {
                 continue;
             }
-            let capacity = (outcomes.items.len(), outcomes.replies.len());
+            let (item_count, reply_bytes) = (outcomes.items.len(), outcomes.replies.len());
             let mut message = std::mem::take(outcomes);
             message.index = index;
             message.changes = changes.clone();
             tx.send(EdgeOut::Outcomes(message));
             // Preallocate the buffers, because the next message is likely to be about as large as this one.
-            outcomes.items.reserve(capacity.0);
-            outcomes.replies.reserve(capacity.1.min(reads::MESSAGE_BYTES));
+            outcomes.items.reserve(item_count);
+            outcomes.replies.reserve(reply_bytes.min(reads::MESSAGE_BYTES));
         }
     }
 
-    pub(crate) fn announce_level(&mut self) {
+    /// Notifies the order stage if the feature level has changed.
+    fn announce_level(&mut self) {
         let feature_level = self.machine.core().level();
         if std::mem::replace(&mut self.feature_level, feature_level) != feature_level {
             self.notify_order(ApplyOut::FeatureLevel(feature_level));
@@ -529,7 +543,7 @@ impl Apply {
     }
 
     fn halt(&mut self, error: ApplyError) {
-        self.halted = true;
+        self.is_halted = true;
         self.notify_order(ApplyOut::Halt(error));
     }
 }

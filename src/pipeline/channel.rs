@@ -88,11 +88,7 @@ impl<T> Tx<T> {
     /// The number of free slots. There is only one sender, so they stay free until it sends.
     pub fn free_slots(&self) -> usize {
         let free = if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
-        match self
-            .byte_limit
-            .as_ref()
-            .map(|byte_limit| (byte_limit.bytes.load(Ordering::Relaxed), byte_limit.max_bytes))
-        {
+        match self.byte_limit.as_ref().map(|limit| (limit.bytes.load(Ordering::Relaxed), limit.max_bytes)) {
             Some((bytes, max_bytes)) if bytes > max_bytes => 0,
             // Above half the byte limit, report at most two free slots. The apply stage keeps the last slots for reads, so the
             // remaining bytes are kept for reads too.
@@ -130,6 +126,15 @@ impl<T> Tx<T> {
         if self.free_slots() > 0 { self.send(message) } else { self.overflow.push_back(message) }
     }
 
+    pub fn has_overflow(&self) -> bool {
+        !self.overflow.is_empty()
+    }
+
+    /// The number of messages that the receiver has yet to take, including those in the overflow queue.
+    pub fn pending_count(&self) -> usize {
+        self.queue.len() + self.overflow.len()
+    }
+
     /// Whether the overflow queue has messages and the channel has a free slot.
     pub fn can_flush(&self) -> bool {
         !self.overflow.is_empty() && self.queue.len() < self.queue.capacity()
@@ -137,8 +142,7 @@ impl<T> Tx<T> {
 
     /// Moves messages from the overflow queue into the channel. Returns false if some remain.
     pub fn flush(&mut self) -> bool {
-        while !self.overflow.is_empty()
-            && self.queue.len() < self.queue.capacity()
+        while self.can_flush()
             && let Some(message) = self.overflow.pop_front()
         {
             self.send(message);
@@ -174,7 +178,7 @@ impl<T> Rx<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::atomic::AtomicU32;
     use std::thread::Thread;
     use std::time::{Duration, Instant};
 
@@ -208,13 +212,8 @@ mod tests {
         assert!(!tx.flush());
         tx.send_or_queue(6);
         let mut rest = Vec::new();
-        loop {
-            while let Some(n) = rx.try_recv() {
-                rest.push(n);
-            }
-            if tx.flush() && rx.is_empty() {
-                break;
-            }
+        while !(tx.flush() && rx.is_empty()) {
+            rest.extend(std::iter::from_fn(|| rx.try_recv()));
         }
         assert_eq!(rest, [2, 3, 4, 5, 6]);
     }
@@ -258,10 +257,7 @@ mod tests {
                     std::thread::park_timeout(Duration::from_secs(1));
                     // A slow sender may still be about to call the waker. Once it has sent a second message, the wakeup is lost.
                     let is_wakeup_lost = rx.len() > 1 || started_at.elapsed() > Duration::from_secs(60);
-                    assert!(
-                        !is_wakeup_lost || waker.0.load(Ordering::SeqCst) != ASLEEP,
-                        "parcel {received} rang no bell"
-                    );
+                    assert!(!is_wakeup_lost || waker.0.load(Ordering::SeqCst) != ASLEEP, "wakeup {received} was lost");
                 }
             }
         });

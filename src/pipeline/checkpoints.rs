@@ -28,6 +28,9 @@ pub use transfers::{CheckpointReceiver, CheckpointSender};
 
 use crate::volume::VolumeStats;
 
+/// The maximum number of extents that have been sent to the store stage but are not yet durable.
+const EXTENTS_IN_FLIGHT_MAX: usize = 16;
+
 /// The memory budget of the state, and the thresholds that trigger frequent checkpoints. Below these thresholds, checkpoints
 /// follow the growth of the log (`OrderLimits::snapshot_bytes`).
 #[derive(Clone, Copy, Debug)]
@@ -99,7 +102,7 @@ pub struct CheckpointConfig {
 impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
         let (limits, extent_bytes) = (CheckpointLimits::default(), quorate_journal::pages::EXTENT_MAX);
-        CheckpointConfig { limits, extent_bytes, volume: Arc::default(), reader: None }
+        CheckpointConfig { limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
     }
 }
 

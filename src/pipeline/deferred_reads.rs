@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::message::{ReadItem, Reads};
+use crate::message::Reads;
 
 /// The deferred reads of one edge.
 #[derive(Debug, Default)]
@@ -21,18 +21,14 @@ impl DeferredReads {
         if reads.items.iter().all(|item| item.after_sequence <= applied_sequence) {
             return reads;
         }
-        let Reads { edge_id, items, queries } = reads;
-        let empty_reads = || Reads { edge_id, ..Reads::default() };
-        let (mut ready, mut start) = (empty_reads(), 0);
-        for item in items {
-            let query = &queries[start..item.end as usize];
-            start = item.end as usize;
+        let empty_reads = || Reads { edge_id: reads.edge_id, ..Reads::default() };
+        let mut ready = empty_reads();
+        for (index, item) in reads.items.iter().enumerate() {
             let group = match item.after_sequence {
                 sequence if sequence <= applied_sequence => &mut ready,
                 sequence => self.waiting.entry(sequence).or_insert_with(empty_reads),
             };
-            group.queries.extend_from_slice(query);
-            group.items.push(ReadItem { end: group.queries.len() as u32, ..item });
+            group.push(*item, reads.query(index));
         }
         ready
     }
@@ -56,29 +52,19 @@ impl DeferredReads {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message::ReadItem;
 
     fn reads(items: &[(u64, &str)]) -> Reads {
         let mut reads = Reads::default();
-        for (tag, &(after, query)) in (0..).zip(items) {
-            reads.queries.extend_from_slice(query.as_bytes());
-            reads.items.push(ReadItem {
-                tag,
-                realm: 1,
-                end: reads.queries.len() as u32,
-                after_sequence: after,
-                ..ReadItem::default()
-            });
+        for (tag, &(after_sequence, query)) in (0..).zip(items) {
+            reads.push(ReadItem { tag, after_sequence, ..ReadItem::default() }, query.as_bytes());
         }
         reads
     }
 
     fn tagged_queries(reads: &Reads) -> Vec<(u64, &str)> {
-        let mut start = 0;
-        let tagged_query = |item: &ReadItem| {
-            let offset = std::mem::replace(&mut start, item.end as usize);
-            (item.tag, std::str::from_utf8(&reads.queries[offset..item.end as usize]).unwrap())
-        };
-        reads.items.iter().map(tagged_query).collect()
+        let query = |index| std::str::from_utf8(reads.query(index)).unwrap();
+        reads.items.iter().enumerate().map(|(index, item)| (item.tag, query(index))).collect()
     }
 
     #[test]

@@ -12,10 +12,10 @@ mod doors;
 mod harness;
 mod limits;
 
+use std::mem::replace;
 use std::sync::Arc;
 
 pub use admin::{ConnectionInfo, ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
-pub use connections::AcceptedConnection;
 use connections::Connections;
 pub use counters::Counters;
 pub use limits::ConnectionLimits;
@@ -44,11 +44,9 @@ pub struct Edge {
     channels: EdgeChannels,
     doors: Doors,
     connections: Connections,
-    /// This node is in contact with a leader that a quorum follows.
-    serving: bool,
-    /// Outgoing messages are waiting for a free slot in a channel.
+    /// Whether outgoing messages are waiting for a free slot in a channel.
     is_backpressured: bool,
-    /// Clients have connected, sent something or disconnected since the last turn.
+    /// Whether a client has connected, sent bytes or disconnected since the last turn.
     has_events: bool,
     messages_received: u64,
     /// The current message from apply, until it is fully delivered.
@@ -120,13 +118,11 @@ impl Edge {
         doors: Doors,
         channels: EdgeChannels,
     ) -> Edge {
-        let connections = Connections::new(origin, request_limits, limits);
         Edge {
             edge_id: origin.edge_id(),
             channels,
             doors,
-            connections,
-            serving: false,
+            connections: Connections::new(origin, request_limits, limits),
             is_backpressured: false,
             has_events: false,
             messages_received: 0,
@@ -158,16 +154,13 @@ impl Edge {
 
     /// Latencies from parsing a request to its reply: writes, linearizable reads and local reads of each door.
     pub fn latencies(&self) -> Vec<OpLatency> {
-        let doors = NAMES.iter().copied().chain(["closed"]).zip(&self.latencies);
-        let door_latencies = |(door, recorders): (&'static str, &[LatencyRecorder; OP_NAMES.len()])| {
-            let op_latency = |(op, recorder): (&'static str, &LatencyRecorder)| OpLatency {
-                door,
-                op,
-                latency: recorder.latency.published(),
-            };
-            OP_NAMES.into_iter().zip(recorders).map(op_latency).collect::<Vec<_>>()
-        };
-        doors.flat_map(door_latencies).collect()
+        let mut latencies = Vec::new();
+        for (door, recorders) in NAMES.iter().copied().chain(["closed"]).zip(&self.latencies) {
+            for (op, recorder) in OP_NAMES.into_iter().zip(recorders) {
+                latencies.push(OpLatency { door, op, latency: recorder.latency.published() });
+            }
+        }
+        latencies
     }
 
     /// Records the latency of a client's request. Requests that a door issues itself are not recorded.
@@ -184,7 +177,7 @@ impl Edge {
         self.connections.pending.issued_count + self.connections.counters.accepted.read() + self.messages_received
     }
 
-    /// All work that this stage has counted, in the unit of `quorate_base::work`.
+    /// The total work that this stage has done, in the unit of `quorate_base::work`.
     pub fn total_work(&self) -> usize {
         self.connections.work
     }
@@ -211,7 +204,7 @@ impl Edge {
 
     /// Whether this edge owns the connection.
     pub fn has_connection(&self, conn: ConnId) -> bool {
-        self.connections.contains(conn)
+        self.connections.get(conn).is_some()
     }
 
     /// Whether there is anything to do in the next turn.
@@ -228,8 +221,7 @@ impl Edge {
         let mut needs_turn = true;
         match event {
             NetEvent::Accepted { conn, listener, from, identity } => {
-                let accepted = AcceptedConnection { listener, remote_addr: from, identity };
-                self.connections.accept(&mut self.doors, conn, &accepted, net);
+                self.connections.accept(&mut self.doors, conn, listener, from, identity.as_deref(), net)
             }
             NetEvent::Bytes { conn, bytes } => self.connections.on_bytes(&mut self.doors, conn, bytes, net),
             NetEvent::Sent { conn, buffer } => needs_turn = self.connections.on_sent(conn, buffer),
@@ -255,9 +247,8 @@ impl Edge {
         has_more |= self.connections.resume(&mut self.doors, net);
         self.send_messages();
         self.connections.flush(&mut self.doors, net);
-        for (listener, datagrams) in
-            self.connections.pending.datagrams.iter_mut().filter(|(_, datagrams)| !datagrams.is_empty())
-        {
+        let queued_datagrams = self.connections.pending.datagrams.iter_mut();
+        for (listener, datagrams) in queued_datagrams.filter(|(_, datagrams)| !datagrams.is_empty()) {
             net.send_datagrams(*listener, datagrams);
             datagrams.clear();
         }
@@ -278,7 +269,10 @@ impl Edge {
 
     /// Handles messages from the order and apply stages. Returns true if more may be waiting.
     fn receive_messages(&mut self) -> bool {
-        self.drain_order();
+        // Messages from the order stage need no limit per turn, because they are small and their channel is bounded.
+        while let Some(message) = self.channels.from_order.try_recv() {
+            self.handle_message(message);
+        }
         for _ in 0..MESSAGES_PER_TURN {
             if self.delivery.is_none() {
                 let Some(message) = self.channels.from_apply.try_recv() else { return false };
@@ -291,29 +285,20 @@ impl Edge {
         true
     }
 
-    /// Handles all messages from the order stage. No per-turn limit is needed, because that channel is bounded and its messages
-    /// are small.
-    fn drain_order(&mut self) {
-        while let Some(message) = self.channels.from_order.try_recv() {
-            self.handle_message(message);
-        }
-    }
-
     fn handle_message(&mut self, message: EdgeOut) {
         self.messages_received += 1;
-        if let EdgeOut::Outcomes(Outcomes { index, .. }) | EdgeOut::ReadResponses(ReadResponses { index, .. }) =
-            &message
-        {
-            self.connections.pending.applied = self.connections.pending.applied.max(*index);
-        }
+        let applied = &mut self.connections.pending.applied;
         match message {
             EdgeOut::Outcomes(message) => {
-                self.delivery = Some(Delivery::Outcomes { message, next_change: 0, next_item: 0 })
+                *applied = message.index.max(*applied);
+                self.delivery = Some(Delivery::Outcomes { message, next_change: 0, next_item: 0 });
             }
-            EdgeOut::ReadResponses(message) => self.delivery = Some(Delivery::Responses { message, next_item: 0 }),
+            EdgeOut::ReadResponses(message) => {
+                *applied = message.index.max(*applied);
+                self.delivery = Some(Delivery::Responses { message, next_item: 0 });
+            }
             EdgeOut::Serving(serving) => {
                 self.connections.on_serving(serving);
-                self.serving = serving;
                 self.announce();
             }
             EdgeOut::ClusterView(cluster_view) => {
@@ -338,8 +323,7 @@ impl Edge {
                 while self.connections.pending.oldest_sequence() < below_sequence
                     && self.connections.pending.pending_writes().0 > 0
                 {
-                    let oldest = self.connections.pending.oldest_sequence();
-                    self.complete_write(oldest, Outcome::Unknown);
+                    self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
                 }
             }
         }
@@ -347,7 +331,7 @@ impl Edge {
 
     /// Lets the doors announce this node to the cluster. Only edge 0 does so, on behalf of the whole node.
     fn announce(&mut self) {
-        if self.serving && self.edge_id == 0 {
+        if self.connections.is_serving && self.edge_id == 0 {
             let doors = &mut self.doors;
             self.connections.with_door_context(u32::MAX, |cx| doors.announce(cx));
         }
@@ -398,8 +382,7 @@ impl Edge {
             // Apply handles an edge's commands without gaps. A skipped command was therefore covered by a snapshot, and this node
             // cannot know its outcome.
             while self.connections.pending.oldest_sequence() < sequence {
-                let oldest = self.connections.pending.oldest_sequence();
-                self.complete_write(oldest, Outcome::Unknown);
+                self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
             }
             self.complete_write(sequence, Outcome::Done { index: outcomes.index, reply });
         }
@@ -429,15 +412,13 @@ impl Edge {
             *index += 1;
             let kv_view = responses.kv_views.iter().find(|(view_tag, _)| *view_tag == tag);
             let tree_view = responses.tree_views.iter().find(|(view_tag, _)| *view_tag == tag);
-            self.complete_read(
-                tag,
-                match (kv_view, tree_view, &responses.catalog) {
-                    (Some((_, view)), ..) => ReadResult::KvView(view),
-                    (_, Some((_, view)), _) => ReadResult::TreeView(view, bytes),
-                    (.., Some(catalog)) if bytes.is_empty() => ReadResult::CatalogView(catalog),
-                    _ => ReadResult::Reply(bytes),
-                },
-            );
+            let result = match (kv_view, tree_view, &responses.catalog) {
+                (Some((_, view)), ..) => ReadResult::KvView(view),
+                (_, Some((_, view)), _) => ReadResult::TreeView(view, bytes),
+                (.., Some(catalog)) if bytes.is_empty() => ReadResult::CatalogView(catalog),
+                _ => ReadResult::Reply(bytes),
+            };
+            self.complete_read(tag, result);
         }
         true
     }
@@ -482,13 +463,9 @@ impl Edge {
                 return;
             }
             let spare = Vec::with_capacity(pending.commands.len());
-            let (first, count, commands) = pending.take_commands(spare);
-            self.channels.to_order.send(EdgeIn::Proposals(Proposals {
-                origin: pending.origin(),
-                first_sequence: first,
-                count,
-                commands,
-            }));
+            let (first_sequence, count, commands) = pending.take_commands(spare);
+            let proposals = Proposals { origin: pending.origin(), first_sequence, count, commands };
+            self.channels.to_order.send(EdgeIn::Proposals(proposals));
         }
         if !pending.keep_alives.is_empty() {
             if self.channels.to_order.free_slots() == 0 {
@@ -518,14 +495,9 @@ fn start_offset<T>(items: &[(T, u32)], index: usize) -> usize {
 }
 
 /// Takes this turn's queries, and preallocates the same capacity for the next turn.
-fn take_reads(queries: &mut quorate_doors::QueryBatch, edge_id: u8) -> Reads {
-    let items = Vec::with_capacity(queries.items.len());
-    let bytes = Vec::with_capacity(queries.bytes.len());
-    Reads {
-        edge_id,
-        items: std::mem::replace(&mut queries.items, items),
-        queries: std::mem::replace(&mut queries.bytes, bytes),
-    }
+fn take_reads(batch: &mut quorate_doors::QueryBatch, edge_id: u8) -> Reads {
+    let (items, bytes) = (Vec::with_capacity(batch.items.len()), Vec::with_capacity(batch.bytes.len()));
+    Reads { edge_id, items: replace(&mut batch.items, items), queries: replace(&mut batch.bytes, bytes) }
 }
 
 #[cfg(test)]

@@ -33,6 +33,14 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
+    /// The name of this endpoint in the metrics of channels.
+    pub fn name(self) -> String {
+        match self {
+            Endpoint::Stage(stage) => format!("{stage:?}").to_lowercase(),
+            Endpoint::Edge(ordinal) => format!("edge{ordinal}"),
+        }
+    }
+
     /// The position in `loops` of the loop that runs this stage.
     pub fn loop_index(self, loops: &[LoopSpec]) -> usize {
         let (stage, ordinal) = match self {
@@ -69,7 +77,6 @@ const KERNEL_RESERVE_CORES_MIN: usize = 16;
 /// work, while ordering needs only one thread.
 pub fn layout(cores: usize, online_cores: usize, pin: PinPolicy) -> Vec<LoopSpec> {
     use Stage::*;
-    let mut threads: Vec<(String, Vec<Stage>)> = Vec::new();
     let edges = match cores {
         0 | 1 => 0,
         2 => 1,
@@ -77,27 +84,21 @@ pub fn layout(cores: usize, online_cores: usize, pin: PinPolicy) -> Vec<LoopSpec
         ORDER_THREAD_CORES_MIN..KERNEL_RESERVE_CORES_MIN => cores - 3,
         _ => (cores - 6).min(EDGES_MAX),
     };
-    threads.extend((0..edges).map(|n| (format!("edge-{n}"), vec![Edge])));
-    match cores {
-        0 | 1 => threads.push(("node".into(), vec![Edge, Order, Store, Peer, Apply])),
-        2 => threads.push(("core".into(), vec![Order, Store, Peer, Apply])),
-        3..ORDER_THREAD_CORES_MIN => {
-            threads.push(("order".into(), vec![Order, Store, Peer]));
-            threads.push(("apply".into(), vec![Apply]));
-        }
-        _ => {
-            threads.push(("order".into(), vec![Order]));
-            threads.push(("store".into(), vec![Store, Peer]));
-            threads.push(("apply".into(), vec![Apply]));
-        }
-    }
-    let pinned = match pin {
+    let core_threads = match cores {
+        0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply])],
+        2 => vec![("core", vec![Order, Store, Peer, Apply])],
+        3..ORDER_THREAD_CORES_MIN => vec![("order", vec![Order, Store, Peer]), ("apply", vec![Apply])],
+        _ => vec![("order", vec![Order]), ("store", vec![Store, Peer]), ("apply", vec![Apply])],
+    };
+    let mut threads: Vec<_> = (0..edges).map(|number| (format!("edge-{number}"), vec![Edge])).collect();
+    threads.extend(core_threads.into_iter().map(|(name, stages)| (name.to_owned(), stages)));
+    let is_pinned = match pin {
         PinPolicy::Yes => true,
         PinPolicy::No => false,
         // A single loop is not pinned: the kernel moves it to an idle core, which is better than a fixed choice.
         PinPolicy::Auto => threads.len() > 1 && threads.len() <= online_cores,
     };
-    let core = |n: usize| pinned.then_some(n % online_cores.max(1));
+    let core = |n: usize| is_pinned.then_some(n % online_cores.max(1));
     (0..).zip(threads).map(|(n, (name, stages))| LoopSpec { name, stages, core: core(n) }).collect()
 }
 
@@ -133,11 +134,8 @@ mod tests {
                  store peer@11 | apply@12",
             ),
         ] {
-            assert_eq!(
-                format_layout(&layout(cores, online_cores, pin)),
-                expected,
-                "{cores} of {online_cores}, {pin:?}"
-            );
+            let loops = layout(cores, online_cores, pin);
+            assert_eq!(format_layout(&loops), expected, "{cores} of {online_cores}, {pin:?}");
         }
     }
 

@@ -12,7 +12,8 @@
 //! | [`apply`] | applies committed batches to the state and serves reads |
 //!
 //! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of work. Stages send each other
-//! [`message`]s through bounded queues, the [`channel`]s. They use no threads, sockets or files, so the simulator runs the same code.
+//! [`message`]s through bounded queues, the [`channel`]s. They use no threads, sockets or files, so the simulator runs the
+//! same code.
 //!
 //! Only [`layout`] decides which stages share a thread. [`stage_group`] is the interface between a thread's event loop and its
 //! stages.

@@ -32,7 +32,7 @@ pub struct LoopStages {
     doors: Option<Arc<Servers>>,
     /// The deadline of a shutdown in progress.
     stop_deadline: Option<Nanos>,
-    done: bool,
+    is_done: bool,
     /// The commit index, last index, applied index and edge activity at the last call of `is_quiet`.
     progress: [u64; 4],
 }
@@ -98,7 +98,7 @@ impl StageGroup for LoopStages {
         }
         if let Some(reason) = self.halt_reason() {
             tracing::error!("stopping: {reason}");
-            self.done = true;
+            self.is_done = true;
         }
         // The order stage transfers leadership first. The other loops keep running until the runtime stops them.
         let can_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
@@ -112,8 +112,8 @@ impl StageGroup for LoopStages {
             store.close();
             store.is_closed()
         });
-        self.done |= is_closed || now >= deadline;
-        Turn { has_more_work: !self.done, ..turn }
+        self.is_done |= is_closed || now >= deadline;
+        Turn { has_more_work: !self.is_done, ..turn }
     }
 
     fn is_quiet(&mut self) -> bool {
@@ -150,6 +150,6 @@ impl StageGroup for LoopStages {
     }
 
     fn is_done(&self) -> bool {
-        self.done
+        self.is_done
     }
 }

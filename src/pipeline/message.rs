@@ -23,7 +23,7 @@ use crate::checkpoints::LoadError;
 #[derive(Debug, Default)]
 pub struct Proposals {
     pub origin: Origin,
-    /// Sequence of the first command; the others follow without a gap.
+    /// The sequence number of the first command. The other commands follow without a gap.
     pub first_sequence: u64,
     pub count: u32,
     /// The encoded commands, concatenated.
@@ -55,6 +55,12 @@ pub struct Reads {
 }
 
 impl Reads {
+    /// Appends a read. The `end` of `item` is replaced by the end of `query` in this message.
+    pub fn push(&mut self, item: ReadItem, query: &[u8]) {
+        self.queries.extend_from_slice(query);
+        self.items.push(ReadItem { end: self.queries.len() as u32, ..item });
+    }
+
     /// The encoded query of the item at `index`.
     pub fn query(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |previous| self.items[previous].end as usize);
@@ -301,7 +307,7 @@ pub enum ApplyOut {
         index: Index,
         digest: u128,
     },
-    /// The feature level that is in force from here on.
+    /// The applied state has reached this feature level.
     FeatureLevel(u16),
     Halt(ApplyError),
 }
@@ -341,7 +347,7 @@ pub struct FrozenState {
 pub struct ResultSlot(Arc<std::sync::Mutex<Option<FrozenState>>>);
 
 impl ResultSlot {
-    /// Whether the caller still waits.
+    /// Whether the requester still holds its end of the slot.
     pub fn is_awaited(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -434,7 +440,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// All members but this one.
+    /// All members except this node.
     pub fn other_members(&self) -> Vec<quorate_base::Member> {
         self.config.members().iter().filter(|member| member.id != self.node).cloned().collect()
     }

@@ -40,7 +40,7 @@ pub struct Tuning {
     pub window_bytes: usize,
     pub window_count: usize,
     pub pending_bytes: usize,
-    /// Batches kept in memory for followers that lag.
+    /// The bytes of batches that stay in memory for lagging followers.
     pub cache_bytes: usize,
     /// The maximum memory that the node holds on behalf of clients.
     pub client_bytes: usize,
@@ -99,6 +99,20 @@ pub struct AdminChannels {
     pub depths: Vec<(String, DepthFn)>,
 }
 
+/// Creates the channels between stages, and records their depth gauges.
+struct ChannelFactory<W> {
+    waker: W,
+    depths: Vec<(String, DepthFn)>,
+}
+
+impl<W: Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>> ChannelFactory<W> {
+    fn connect<T: Send + 'static>(&mut self, from: Endpoint, to: Endpoint, capacity: usize) -> (Tx<T>, Rx<T>) {
+        let (tx, rx) = channel_with_waker(capacity, (self.waker)(from, to));
+        self.depths.push((format!("{}_{}", from.name(), to.name()), tx.depth_fn()));
+        (tx, rx)
+    }
+}
+
 impl CoreStages {
     /// Creates and connects the stages of a node whose data directory is open. Also returns the channel ends for `edge_count`
     /// edges and for the admin port.
@@ -138,47 +152,27 @@ impl CoreStages {
         let SnapshotFiles { usable, unusable, files, pages, .. } = snapshot_files::scan(disk, cluster, &log)?;
         let stateless = base.index.0 > 0 && usable.is_empty();
         let snapshot_indexes = usable.iter().map(|(base, ..)| base.index).chain(unusable);
-        let stale_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();
+        let leftover_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();
 
-        let stage = Endpoint::Stage;
-        let (order_to_store, store_from_order) =
-            channel_with_waker(STORE_CHANNEL_CAPACITY, waker(stage(Stage::Order), stage(Stage::Store)));
-        let (store_to_order, order_from_store) =
-            channel_with_waker(STORE_CHANNEL_CAPACITY, waker(stage(Stage::Store), stage(Stage::Order)));
-        let (order_to_apply, apply_from_order) =
-            channel_with_waker(TO_APPLY_CAPACITY, waker(stage(Stage::Order), stage(Stage::Apply)));
-        let (apply_to_order, order_from_apply) =
-            channel_with_waker(FROM_APPLY_CAPACITY, waker(stage(Stage::Apply), stage(Stage::Order)));
-        let (order_to_peer, peer_from_order) =
-            channel_with_waker(TO_PEER_CAPACITY, waker(stage(Stage::Order), stage(Stage::Peer)));
-        let (peer_to_order, order_from_peer) =
-            channel_with_waker(FROM_PEER_CAPACITY, waker(stage(Stage::Peer), stage(Stage::Order)));
-        let mut channels = vec![
-            ("order_store".to_owned(), order_to_store.depth_fn()),
-            ("store_order".to_owned(), store_to_order.depth_fn()),
-            ("order_apply".to_owned(), order_to_apply.depth_fn()),
-            ("apply_order".to_owned(), apply_to_order.depth_fn()),
-            ("order_peer".to_owned(), order_to_peer.depth_fn()),
-            ("peer_order".to_owned(), peer_to_order.depth_fn()),
-        ];
+        let [order, store, apply, peer] = [Stage::Order, Stage::Store, Stage::Apply, Stage::Peer].map(Endpoint::Stage);
+        let mut factory = ChannelFactory { waker, depths: Vec::new() };
+        let (order_to_store, store_from_order) = factory.connect(order, store, STORE_CHANNEL_CAPACITY);
+        let (store_to_order, order_from_store) = factory.connect(store, order, STORE_CHANNEL_CAPACITY);
+        let (order_to_apply, apply_from_order) = factory.connect(order, apply, TO_APPLY_CAPACITY);
+        let (apply_to_order, order_from_apply) = factory.connect(apply, order, FROM_APPLY_CAPACITY);
+        let (order_to_peer, peer_from_order) = factory.connect(order, peer, TO_PEER_CAPACITY);
+        let (peer_to_order, order_from_peer) = factory.connect(peer, order, FROM_PEER_CAPACITY);
         let (requests, order_requests) = channel(ADMIN_CHANNEL_CAPACITY);
         let (order_responses, responses) = channel(ADMIN_CHANNEL_CAPACITY);
         let (mut order_edges, mut apply_edges, mut edge_channels) = (Vec::new(), Vec::new(), Vec::new());
-        for n in 0..edge_count {
-            let edge = Endpoint::Edge(n);
-            let (to_order, rx) = channel_with_waker(FROM_EDGE_CAPACITY, waker(edge, stage(Stage::Order)));
-            let (tx, from_order) = channel_with_waker(TO_EDGE_CAPACITY, waker(stage(Stage::Order), edge));
+        for edge in (0..edge_count).map(Endpoint::Edge) {
+            let (to_order, rx) = factory.connect(edge, order, FROM_EDGE_CAPACITY);
+            let (tx, from_order) = factory.connect(order, edge, TO_EDGE_CAPACITY);
             order_edges.push(EdgeChannelPair { rx, tx });
-            let (to_apply, reads) = channel_with_waker(FROM_EDGE_CAPACITY, waker(edge, stage(Stage::Apply)));
-            let replies = channel_with_waker(TO_EDGE_CAPACITY, waker(stage(Stage::Apply), edge));
+            let (to_apply, reads) = factory.connect(edge, apply, FROM_EDGE_CAPACITY);
+            let replies = factory.connect(apply, edge, TO_EDGE_CAPACITY);
             let max_bytes = MemoryAccount::queue_bytes(tuning.client_bytes, edge_count);
             let (outcomes, from_apply) = limit_bytes(replies, max_bytes, EdgeOut::heap_bytes);
-            channels.extend([
-                (format!("edge{n}_order"), to_order.depth_fn()),
-                (format!("order_edge{n}"), order_edges[n].tx.depth_fn()),
-                (format!("edge{n}_apply"), to_apply.depth_fn()),
-                (format!("apply_edge{n}"), outcomes.depth_fn()),
-            ]);
             apply_edges.push((outcomes, reads));
             edge_channels.push(edge::EdgeChannels { to_order, to_apply, from_order, from_apply });
         }
@@ -194,13 +188,10 @@ impl CoreStages {
             seed: tuning.seed,
             max_level,
         };
-        let mut replica = Replica::new(
-            options,
-            RecoveredState { hard_state, headers, configs, leftover_snapshots: stale_snapshots, stateless },
-            now,
-        );
+        let recovered = RecoveredState { hard_state, headers, configs, leftover_snapshots, stateless };
+        let mut replica = Replica::new(options, recovered, now);
         replica.stats.bad_superblocks = report.bad_superblocks;
-        let admin = AdminChannels { requests, responses, depths: channels };
+        let admin = AdminChannels { requests, responses, depths: factory.depths };
         let channels = OrderChannels {
             edges: order_edges,
             store: (order_to_store, order_from_store),

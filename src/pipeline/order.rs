@@ -61,7 +61,7 @@ pub struct OrderLimits {
     pub snapshot_bytes: u64,
     /// The upper limit on the log between two snapshots, so that the log does not fill up.
     pub snapshot_bytes_max: u64,
-    /// Batches that stay in the log below a snapshot, for members that lag.
+    /// The number of batches that stay in the log below a snapshot, for lagging members.
     pub retained_batches: u64,
     /// The log bytes retained below newer snapshots for a lagging member. Fetching batches is faster than fetching a snapshot,
     /// and a member that is still fetching a snapshot cannot help a new leader to commit.
@@ -70,7 +70,7 @@ pub struct OrderLimits {
     pub transfer_retained_bytes: u64,
     /// The maximum number of batches in one message to the apply stage.
     pub apply_batches_max: usize,
-    /// Bytes of the log read ahead of apply.
+    /// The maximum bytes of log that are read ahead of the apply stage.
     pub read_ahead_bytes: usize,
     /// A node whose state exceeds this size writes a checkpoint at shutdown, so that the next startup replays little.
     pub shutdown_checkpoint_bytes: u64,
@@ -237,11 +237,11 @@ impl Order {
 
     /// The shared statistics through which the runtime reports disk space.
     pub fn volume(&self) -> Arc<VolumeStats> {
-        self.disk_space.volume()
+        self.disk_space.volume.clone()
     }
 
     pub fn applied(&self) -> Index {
-        self.apply_feed.applied()
+        self.apply_feed.applied
     }
 
     /// Whether a channel has input, or has a free slot for overflow messages. Input from apply does not count, because apply
@@ -262,7 +262,7 @@ impl Order {
 
     /// Whether log reads are waiting for apply, and apply has reported progress.
     pub fn can_resume_feed(&self) -> bool {
-        self.apply_feed.waits_for_apply() && !self.channels.apply.1.is_empty()
+        self.apply_feed.is_at_limit && !self.channels.apply.1.is_empty()
     }
 
     /// Processes all input, proposes new batches, and sends the output. Returns the time of the next turn without new input.
@@ -295,22 +295,18 @@ impl Order {
         self.announce_members(); // The peer stage needs new keys before the next peer connects.
         self.timings.on_committed(now, self.replica.commit());
         let next_publish_at = self.timings.publish(now);
-        // All messages of this turn go to the peer stage in one hand-over.
+        // All messages of this turn go to the peer stage in one channel message.
         self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
-            let messages = std::mem::take(&mut self.outbox);
-            self.channels.peer.0.send_or_queue(PeerIn::Send {
-                messages,
-                peer_state: self.replica.peer_state(),
-                links_seen: self.links_seen,
-            });
+            let (messages, peer_state) = (std::mem::take(&mut self.outbox), self.replica.peer_state());
+            self.send_to_peer(PeerIn::Send { messages, peer_state, links_seen: self.links_seen });
         }
         let has_waiters = self.reads.has_unsent() || !self.change_requests.is_empty();
         let check_deadline = if has_waiters { self.next_check_at } else { Nanos::MAX };
         let retry_at = if self.flush_channels() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
-        let other_deadline =
-            [next_publish_at, self.linger_deadline(now)].into_iter().flatten().min().unwrap_or(Nanos::MAX);
-        let deadline = self.replica.deadline().min(check_deadline).min(other_deadline).min(retry_at);
+        let linger_deadline = self.linger_deadline(now).unwrap_or(Nanos::MAX);
+        let deadline =
+            self.replica.deadline().min(check_deadline).min(next_publish_at).min(linger_deadline).min(retry_at);
         Turn { has_more_work: false, deadline }
     }
 
@@ -320,6 +316,18 @@ impl Order {
         let channels = &mut self.channels;
         let edges = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
         channels.store.0.flush() & channels.apply.0.flush() & channels.peer.0.flush() & edges
+    }
+
+    fn send_to_apply(&mut self, message: ApplyIn) {
+        self.channels.apply.0.send_or_queue(message);
+    }
+
+    fn send_to_store(&mut self, message: StoreIn) {
+        self.channels.store.0.send_or_queue(message);
+    }
+
+    fn send_to_peer(&mut self, message: PeerIn) {
+        self.channels.peer.0.send_or_queue(message);
     }
 
     // Input from the channels.
@@ -352,7 +360,7 @@ impl Order {
     fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) {
         let from = sender.id;
         if let Msg::AppendResponse { durable, .. } = msg {
-            self.timings.on_follower_ack(now, from, durable);
+            self.timings.traces.on_follower_ack(now, from, durable);
         }
         let Some(msg) = self.replica.on_message(now, sender, msg) else { return };
         match msg {
@@ -363,8 +371,7 @@ impl Order {
                 }
             }
             Msg::KeepAlives { ids } if self.replica.is_leader() => {
-                let offset = self.replica.cluster_time(now);
-                self.channels.apply.0.send_or_queue(ApplyIn::KeepAlives { from, time: offset, ids });
+                self.send_to_apply(ApplyIn::KeepAlives { from, time: self.replica.cluster_time(now), ids });
             }
             Msg::KeepAlives { .. } => {}
             Msg::MemberChange { id, change } => self.on_change_request(now, Requester::Node { node: from, id }, change),
@@ -372,13 +379,9 @@ impl Order {
             Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
             Msg::FetchSnapshot { index, .. } => self.replica.on_fetch_progress(now, from, index),
-            Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, (index, since), offset),
-            Msg::LeafRequest { offset, request } => {
-                self.channels.apply.0.send_or_queue(ApplyIn::LeafRequest { from, offset, request })
-            }
-            Msg::LeafResponse { offset, bytes } => {
-                self.channels.apply.0.send_or_queue(ApplyIn::LeafResponse { from, offset, bytes })
-            }
+            Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, index, since, offset),
+            Msg::LeafRequest { offset, request } => self.send_to_apply(ApplyIn::LeafRequest { from, offset, request }),
+            Msg::LeafResponse { offset, bytes } => self.send_to_apply(ApplyIn::LeafResponse { from, offset, bytes }),
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
@@ -410,18 +413,16 @@ impl Order {
                 StoreOut::LogReset { .. } => self.replica.on_log_reset(now),
                 StoreOut::RootWritten(root) => self.on_root_written(root),
                 StoreOut::SnapshotSealed { index, verified } => self.on_sealed(now, index, verified),
-                StoreOut::ExtentWritten { index } => {
-                    self.channels.apply.0.send_or_queue(ApplyIn::ExtentWritten { index })
-                }
-                StoreOut::ExtentDamaged(extent) => self.channels.apply.0.send_or_queue(ApplyIn::ExtentDamaged(extent)),
+                StoreOut::ExtentWritten { index } => self.send_to_apply(ApplyIn::ExtentWritten { index }),
+                StoreOut::ExtentDamaged(extent) => self.send_to_apply(ApplyIn::ExtentDamaged(extent)),
                 StoreOut::PagesBytes { request_id, bytes } => {
-                    self.channels.apply.0.send_or_queue(ApplyIn::PagesBytes { request_id, bytes })
+                    self.send_to_apply(ApplyIn::PagesBytes { request_id, bytes })
                 }
                 StoreOut::LogFull(full) => {
                     self.disk_space.set_log_full(now, full);
                     self.replica.on_log_full(now, full);
                 }
-                StoreOut::DiskFull(is_full) => self.disk_space.set_disk_full(is_full),
+                StoreOut::DiskFull(is_full) => self.disk_space.is_disk_full = is_full,
                 StoreOut::Failed(fault) => {
                     self.halt(format!("{fault}; the node stops, check the disk and start it again"));
                 }
@@ -434,20 +435,20 @@ impl Order {
         while let Some(event) = self.channels.apply.1.try_recv() {
             match event {
                 ApplyOut::Applied { index, applied_sequences, state_size } => {
-                    self.disk_space.set_state_size(state_size);
+                    self.disk_space.state_size = state_size;
                     self.apply_feed.on_applied(index);
-                    self.replica.applied = self.apply_feed.applied();
+                    self.replica.applied = self.apply_feed.applied;
                     self.timings.on_applied(now, index);
-                    applied_sequences
-                        .into_iter()
-                        .for_each(|(edge_id, up_to)| self.unapplied.on_applied(edge_id, up_to));
+                    for (edge_id, up_to) in applied_sequences {
+                        self.unapplied.on_applied(edge_id, up_to);
+                    }
                 }
                 ApplyOut::TimerCommands { count, commands } => {
                     if self.replica.is_leader() {
                         self.queue.push_internal(now, count, commands);
                     }
                 }
-                ApplyOut::Store(request) => self.channels.store.0.send_or_queue(request),
+                ApplyOut::Store(request) => self.send_to_store(request),
                 ApplyOut::CheckpointStarted { index } => {
                     self.snapshots.on_started(index, self.replica.log().bytes_above(index));
                     self.replica.on_snapshot_started(index);
@@ -466,24 +467,24 @@ impl Order {
                 ApplyOut::StateDropped => self.replica.on_state_dropped(now),
                 ApplyOut::Snapshot { base, root } => {
                     self.snapshots.add(root);
-                    self.snapshots.end_request();
+                    self.snapshots.is_requested = false;
                     self.disk_space.postpone_transfer(now);
-                    self.channels.store.0.send_or_queue(StoreIn::SnapshotKeep { index: base.index });
+                    self.send_to_store(StoreIn::SnapshotKeep { index: base.index });
                     self.replica.on_snapshot_saved(now, base);
                 }
                 ApplyOut::SnapshotFailed { index } => {
-                    self.snapshots.end_request();
-                    self.snapshots.pause_until(now.plus(self.disk_space.snapshot_backoff()));
+                    self.snapshots.is_requested = false;
+                    self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
                     self.replica.on_snapshot_failed();
                     self.transfer_if_full(now);
-                    self.channels.store.0.send_or_queue(StoreIn::SnapshotDiscard { index });
+                    self.send_to_store(StoreIn::SnapshotDiscard { index });
                 }
                 ApplyOut::Loaded { base, applied, is_replaced } => {
                     self.apply_feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
-                    self.snapshots.end_loading();
+                    self.snapshots.load_candidates.clear();
                     self.snapshots.on_started(base.index, self.replica.log().bytes_above(base.index));
-                    self.channels.store.0.send_or_queue(StoreIn::SnapshotKeep { index: base.index });
+                    self.send_to_store(StoreIn::SnapshotKeep { index: base.index });
                     self.replica.on_snapshot_loaded(now, base);
                 }
                 ApplyOut::LoadFailed { base, error } => self.on_load_failed(now, base, &error),
@@ -497,7 +498,7 @@ impl Order {
                 }
                 ApplyOut::FeatureLevel(level) => {
                     tracing::info!(node = %self.replica.node_id(), "the cluster is at feature level {level}");
-                    self.level.on_applied(level);
+                    self.level.applied = level;
                 }
                 ApplyOut::Halt(error @ ApplyError::DamagedLeaf) => {
                     self.halt_on_damage(format!("{error}; start the node again"))
@@ -508,6 +509,7 @@ impl Order {
     }
 
     fn drain_edge_requests(&mut self, now: Nanos) {
+        let (mut reads, mut keep_alives) = (Vec::new(), Vec::new());
         for edge_id in 0..self.channels.edges.len() {
             while let Some(message) = self.channels.edges[edge_id].rx.try_recv() {
                 match message {
@@ -517,16 +519,19 @@ impl Order {
                             self.submit(proposal);
                         }
                     }
-                    EdgeIn::Reads(reads) => self.reads.push(reads),
+                    EdgeIn::Reads(edge_reads) => reads.push(edge_reads),
                     EdgeIn::MemberChange { tag, change } => {
                         self.on_change_request(now, Requester::Client { edge_id: edge_id as u8, tag }, change);
                     }
-                    EdgeIn::KeepAlives(ids) => self.reads.add_keep_alives(ids),
+                    EdgeIn::KeepAlives(ids) => keep_alives.extend(ids),
                 }
             }
         }
-        let keep_alives = self.reads.finish_group(now);
-        self.send_keep_alives(now, keep_alives);
+        // Keep-alives that arrive with reads are sent with each read index request for those reads.
+        match reads.is_empty() {
+            true => self.send_keep_alives(now, keep_alives),
+            false => self.reads.push(now, reads, keep_alives),
+        }
     }
 
     /// Forwards keep-alives for these sessions and leases to the leader.
@@ -535,7 +540,7 @@ impl Order {
         match self.replica.leader().filter(|_| !ids.is_empty()) {
             Some(leader) if leader == node_id => {
                 let time = self.replica.cluster_time(now);
-                self.channels.apply.0.send_or_queue(ApplyIn::KeepAlives { from: node_id, time, ids });
+                self.send_to_apply(ApplyIn::KeepAlives { from: node_id, time, ids });
             }
             Some(leader) => self.outbox.push((leader, Msg::KeepAlives { ids })),
             None => {} // Drop the keep-alives: nothing expires while there is no leader.

@@ -126,19 +126,18 @@ pub struct Peers {
     /// Each peer's newest connection, as (peer, (boot count, connection sequence), key), most recent peer last. An older
     /// connection is rejected, because it is stale or comes from a data directory restored from an old copy.
     latest_connections: Vec<(MemberId, (BootCount, u64), Option<Fingerprint>)>,
-    /// Connections made in this boot.
+    /// The number of outbound connections established in this boot.
     connection_count: u64,
     dial_count: u64,
     links_opened: u64,
     rx: Rx<PeerIn>,
+    /// Inbound connections are paused while this channel has overflow messages.
     tx: Tx<PeerOut>,
-    /// Messages that did not fit in the channel to order. Inbound connections are paused until it is empty.
-    backlog: std::collections::VecDeque<PeerOut>,
-    /// Output waits for a send in flight.
+    /// Whether output is waiting for a send in flight.
     is_blocked_on_send: bool,
-    /// There is input for the next turn.
+    /// Whether there is input for the next turn.
     needs_turn: bool,
-    paused: bool,
+    is_paused: bool,
     auth: Authenticator,
     /// The key that each member must authenticate with.
     keys: Vec<(MemberId, Fingerprint)>,
@@ -178,13 +177,12 @@ impl Peers {
             connection_count: 0,
             dial_count: 0,
             links_opened: 0,
-            non_member_budget: NonMemberBudget::new(tx.free_slots()),
+            non_member_budget: NonMemberBudget::default(),
             rx,
             tx,
-            backlog: Default::default(),
             is_blocked_on_send: false,
             needs_turn: false,
-            paused: false,
+            is_paused: false,
             auth: Authenticator::default(),
             keys: Vec::new(),
             lookups: KeyLookups::default(),
@@ -239,16 +237,13 @@ impl Peers {
         }
         match event {
             NetEvent::Accepted { conn, listener: quorate_base::ports::Listener::PEERS, identity, from } => {
-                let address = Some(from.ip());
-                self.inbounds.insert(
-                    *conn,
-                    Inbound { identity: identity.clone(), address, accepted_at: now, ..Inbound::default() },
-                );
+                let (identity, address) = (identity.clone(), Some(from.ip()));
+                self.inbounds.insert(*conn, Inbound { identity, address, accepted_at: now, ..Inbound::default() });
                 if let Some(oldest) = self.unauthenticated.admit(now, *conn) {
                     self.inbounds.remove(&oldest);
                     net.close(oldest);
                 }
-                if self.paused {
+                if self.is_paused {
                     net.pause(*conn, true);
                 }
             }
@@ -326,8 +321,8 @@ impl Peers {
                 self.on_link_lost(now, id, false);
             }
             NetEvent::Sent { conn, .. } => {
-                let Some(inbound) = self.inbounds.get_mut(conn) else { return self.is_link(*conn) };
-                inbound.sending = false;
+                let Some(inbound) = self.inbounds.get_mut(conn) else { return self.node_by_conn(*conn).is_some() };
+                inbound.is_sending = false;
                 inbound.flush_reply(*conn, net);
             }
             NetEvent::Accepted { .. } | NetEvent::Datagrams { .. } => return false,
@@ -342,10 +337,6 @@ impl Peers {
             link.spare_buffer = buffer;
             self.needs_turn |= !link.outbox.is_empty();
         }
-    }
-
-    fn is_link(&self, conn: ConnId) -> bool {
-        self.node_by_conn(conn).is_some()
     }
 
     fn node_by_conn(&self, conn: ConnId) -> Option<NodeId> {
@@ -402,16 +393,12 @@ impl Peers {
 
     fn notify_order(&mut self, event: PeerOut) {
         self.non_member_budget.message_count += 1;
-        if self.backlog.is_empty() && self.tx.free_slots() > 0 {
-            self.tx.send(event);
-        } else {
-            self.backlog.push_back(event);
-        }
+        self.tx.send_or_queue(event);
     }
 
     /// Whether there is anything to do in the next turn.
     pub fn has_work(&self) -> bool {
-        self.needs_turn || self.has_pending_messages() || !self.backlog.is_empty()
+        self.needs_turn || self.has_pending_messages() || self.tx.has_overflow()
     }
 
     /// Whether a channel has input.
@@ -421,14 +408,9 @@ impl Peers {
 
     pub fn turn(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
         self.needs_turn = false;
-        while self.tx.free_slots() > 0
-            && let Some(event) = self.backlog.pop_front()
-        {
-            self.tx.send(event);
-        }
-        let is_backlogged = !self.backlog.is_empty();
-        if is_backlogged != self.paused {
-            self.paused = is_backlogged;
+        let is_backlogged = !self.tx.flush();
+        if is_backlogged != self.is_paused {
+            self.is_paused = is_backlogged;
             self.inbounds.keys().for_each(|conn| net.pause(*conn, is_backlogged));
         }
         self.stats.now = now;
@@ -459,7 +441,7 @@ impl Peers {
             net.close(conn);
         }
         let turn = self.flush(now, net);
-        let retry_at = if self.backlog.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
+        let retry_at = if self.tx.has_overflow() { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
         let timeout = self.lookups.expire(now, net).min(self.unauthenticated.deadline());
         Turn { deadline: turn.deadline.min(timeout).min(retry_at), ..turn }
     }
@@ -473,7 +455,7 @@ impl Peers {
         }
     }
 
-    /// Starts one send per link, with all output that waits for it.
+    /// Starts one send per link with all its queued output. Also dials the links that are due, and ends overdue handshakes.
     fn flush(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
         let mut turn = Turn::IDLE;
         let (mut lost_links, mut unverified_links) = (Vec::new(), Vec::new());
@@ -547,7 +529,7 @@ impl Peers {
         self.counters.outbox_bytes_max.set(OUTBOX_BYTES_MAX as u64);
         lost_links.into_iter().for_each(|id| self.on_link_lost(now, id, false));
         unverified_links.into_iter().for_each(|(id, conn)| self.activate_link(id, conn, Vec::new()));
-        turn.has_more_work |= !self.backlog.is_empty() && self.tx.free_slots() > 0;
+        turn.has_more_work |= self.tx.can_flush();
         turn
     }
 
@@ -566,10 +548,5 @@ impl Peers {
             format!("{id}: {:?}, {} bytes wait, in flight {}", link.state, link.outbox.len(), link.in_flight)
         };
         self.links.iter().map(link).collect::<Vec<_>>().join("; ")
-    }
-
-    /// Whether all output of the links has been sent.
-    pub fn is_drained(&self) -> bool {
-        self.links.values().all(|link| !link.in_flight && link.outbox.is_empty())
     }
 }

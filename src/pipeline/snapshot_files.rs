@@ -66,15 +66,15 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
     files.retain(|file| file.snapshot_index().is_some());
     files.sort_by_key(|file| (file.snapshot_index(), matches!(file, File::AltSnapshot(_))));
     let mut snapshot_files = SnapshotFiles::default();
-    let page_file = |&(file, len): &(File, u64)| {
-        if let File::Pages(file_number) = file { Some((file_number, len)) } else { None }
-    };
-    snapshot_files.pages.files = all_files.iter().filter_map(page_file).collect();
-    let mut version_error = None;
-    while let Some(file) = files.first().copied() {
-        let index = file.snapshot_index().expect("only files with an index remain");
-        let same_index_count = files.iter().take_while(|file| file.snapshot_index() == Some(index)).count();
-        let mut candidates: Vec<File> = files.drain(..same_index_count).collect();
+    for &(file, len) in &all_files {
+        if let File::Pages(file_number) = file {
+            snapshot_files.pages.files.push((file_number, len));
+        }
+    }
+    let (log_base, mut version_error) = (log.superblock().hard_state.base.index, None);
+    for same_index in files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index()) {
+        let index = same_index[0].snapshot_index().expect("only files with an index remain");
+        let mut candidates = same_index.to_vec();
         if let [first, second] = candidates[..]
             && is_better(disk, cluster, first, second)
         {
@@ -98,9 +98,7 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
             Err(error) => {
                 tracing::warn!("{error}");
                 snapshot_files.pages.unread.push(best);
-                if matches!(error, SnapshotFileError::UnsupportedVersion { .. })
-                    && index >= log.superblock().hard_state.base.index
-                {
+                if matches!(error, SnapshotFileError::UnsupportedVersion { .. }) && index >= log_base {
                     version_error = Some(error);
                 }
                 snapshot_files.unusable.push(index);
@@ -108,9 +106,7 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
         }
     }
     match version_error {
-        Some(error) if snapshot_files.usable.is_empty() && log.superblock().hard_state.base.index.0 > 0 => {
-            Err(error.into())
-        }
+        Some(error) if snapshot_files.usable.is_empty() && log_base.0 > 0 => Err(error.into()),
         _ => Ok(snapshot_files),
     }
 }
@@ -140,21 +136,14 @@ fn read_info_once(
     let SealedSnapshot { trailer, base } = snapshot::inspect(disk, cluster, file)?;
     let mut first_page = BlockMut::zeroed(PAGE);
     disk.read(file, 0, first_page.bytes_mut())?;
-    let (supported, writer_build, this_build) = (pages::VERSION, trailer.build, Build::current());
-    if let Some(found) =
-        state::format_version(first_page.bytes()).filter(|found| ![state::VERSION, supported].contains(found))
-    {
-        return Err(SnapshotFileError::UnsupportedVersion {
-            file,
-            found,
-            supported,
-            written_by: writer_build,
-            current_build: this_build,
-        });
+    let (version, supported) = (state::format_version(first_page.bytes()), pages::VERSION);
+    if let Some(found) = version.filter(|found| ![state::VERSION, supported].contains(found)) {
+        let (written_by, current_build) = (trailer.build, Build::current());
+        return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
     }
     let damaged = |reason| SnapshotFileError::Damaged { file, reason };
     let base = base.ok_or(damaged("its trailer does not record where the log continues"))?;
-    if state::format_version(first_page.bytes()) == Some(state::VERSION) {
+    if version == Some(state::VERSION) {
         return Ok((base, None));
     }
     let length = Root::peek_len(first_page.bytes()).ok_or(damaged("its header is invalid"))?;

@@ -42,9 +42,6 @@ use crate::snapshot_files::PageFiles;
 /// The stage stops accepting input when this many responses are waiting for a slot in the channel to order.
 const OUTBOX_MAX: usize = 64;
 
-/// The maximum number of repairs at a time.
-const REPAIRS_MAX: usize = 64;
-
 /// With this many batches in flight, further batches are queued and then written together. On a disk that does fifty synced
 /// writes per second, writing a hundred batches takes as long as writing one.
 const SEPARATE_WRITES_MAX: usize = 16;
@@ -71,7 +68,7 @@ pub struct Store {
     damage: Damage,
     fetches: Fetches,
     watermark: Watermark,
-    /// The log below this is no longer needed. It is recycled up to the first write in flight.
+    /// The log below this index is no longer needed. It is recycled up to the first write in flight.
     recycle_below: Index,
     superblock: SuperblockWriter,
     space: SpaceState,
@@ -80,8 +77,9 @@ pub struct Store {
     /// A disk operation has completed since the last turn.
     has_events: bool,
     /// Set at shutdown. The stage accepts no more input.
-    closing: bool,
-    failed: bool,
+    is_closing: bool,
+    /// Whether a log write has failed, which stops the stage.
+    has_failed: bool,
 }
 
 impl Store {
@@ -106,8 +104,8 @@ impl Store {
             root_files: RootFiles::new(log.cluster(), root_files),
             pages: Pages::new(log.params().extent_bytes(), PageFiles::default(), Scrubber::default()),
             has_events: false,
-            closing: false,
-            failed: false,
+            is_closing: false,
+            has_failed: false,
             log,
         }
     }
@@ -121,11 +119,6 @@ impl Store {
         &self.log
     }
 
-    /// The disk failed and this stage has stopped.
-    pub fn is_failed(&self) -> bool {
-        self.failed
-    }
-
     /// Whether there is anything to do in the next turn.
     pub fn has_work(&self) -> bool {
         self.has_events || !self.rx.is_empty() || !self.outbox.is_empty() && self.tx.free_slots() > 0
@@ -134,18 +127,14 @@ impl Store {
     /// Describes the work in progress.
     pub fn describe_progress(&self) -> String {
         let blocked_request: String = format!("{:?}", self.blocked_request).chars().take(80).collect();
-        format!(
-            "store: waits with {blocked_request}; {}; {}; {}",
-            self.ops.describe(),
-            self.root_files.describe(),
-            self.pages.describe()
-        )
+        let (ops, root_files, pages) = (self.ops.describe(), self.root_files.describe(), self.pages.describe());
+        format!("store: waits with {blocked_request}; {ops}; {root_files}; {pages}")
     }
 
-    /// Whether nothing is in flight and nothing waits.
+    /// Whether no operation is in flight, and no request or response is queued.
     pub fn is_idle(&self) -> bool {
-        let idle = self.blocked_request.is_none() && self.queue.is_empty() && self.ops.is_empty();
-        idle && self.rx.is_empty() && self.outbox.is_empty()
+        let has_requests = self.blocked_request.is_some() || !self.queue.is_empty() || !self.rx.is_empty();
+        !has_requests && self.ops.is_empty() && self.outbox.is_empty()
     }
 
     pub fn on_disk(&mut self, now: Nanos, event: DiskEvent, disk: &mut impl Disk) {
@@ -156,7 +145,7 @@ impl Store {
             DiskEvent::Read { token, result } => (token, result.map(Some)),
         };
         // Ignore the completion if its token is stale or the stage has already failed.
-        let Some(op) = self.ops.take(token).filter(|_| !self.failed) else { return };
+        let Some(op) = self.ops.take(token).filter(|_| !self.has_failed) else { return };
         let had_events = std::mem::replace(&mut self.has_events, true);
         match (op, result) {
             // Request a turn only after the last write of a batch, because there is nothing to acknowledge before that.
@@ -174,14 +163,14 @@ impl Store {
 
     pub fn turn(&mut self, now: Nanos, disk: &mut impl Disk) -> Turn {
         self.has_events = false;
-        if self.failed {
+        if self.has_failed {
             self.flush();
             return Turn::IDLE;
         }
-        while self.outbox.len() < OUTBOX_MAX && !self.closing {
+        while self.outbox.len() < OUTBOX_MAX && !self.is_closing {
             let Some(request) = self.blocked_request.take().or_else(|| self.rx.try_recv()) else { break };
             self.blocked_request = self.handle_request(now, request, disk);
-            if self.blocked_request.is_some() || self.failed {
+            if self.blocked_request.is_some() || self.has_failed {
                 break;
             }
         }
@@ -198,7 +187,7 @@ impl Store {
         let retry_at = if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
         let deadline = self.retry_at().min(watermark_deadline).min(background_deadline).min(retry_at);
         let has_more =
-            !self.outbox.is_empty() || self.blocked_request.is_none() && !self.rx.is_empty() && !self.closing;
+            !self.outbox.is_empty() || self.blocked_request.is_none() && !self.rx.is_empty() && !self.is_closing;
         Turn { has_more_work: has_more && self.tx.free_slots() > 0, deadline }
     }
 
@@ -210,10 +199,8 @@ impl Store {
             StoreIn::SaveHardState(hard_state) => {
                 self.superblock.set_hard_state(hard_state, &self.log, &mut self.ops, disk);
             }
+            StoreIn::Truncate { .. } | StoreIn::ResetLog { .. } if !self.is_drained() => return Some(request),
             StoreIn::Truncate { epoch, after } => {
-                if !self.is_drained() {
-                    return Some(StoreIn::Truncate { epoch, after });
-                }
                 self.writer_epoch = epoch;
                 self.queue.retain(|(_, batch)| batch.index() <= after);
                 // If the log on disk ends before `after`, only queued batches had to be dropped.
@@ -223,32 +210,20 @@ impl Store {
                 }
             }
             StoreIn::ResetLog { epoch, base, config, config_index } => {
-                if !self.is_drained() {
-                    return Some(StoreIn::ResetLog { epoch, base, config, config_index });
-                }
                 self.writer_epoch = epoch;
                 self.queue.clear();
-                let restart = LogReset { epoch, base, config, config_index };
-                self.superblock.reset(restart, &self.log, &mut self.ops, disk);
+                let reset = LogReset { epoch, base, config, config_index };
+                self.superblock.reset(reset, &self.log, &mut self.ops, disk);
             }
             StoreIn::Recycle { below } => {
                 let base = self.log.superblock().hard_state.base.index;
                 assert!(below <= self.superblock.pending_base().unwrap_or(base).next(), "recycling above the base");
                 self.recycle_below = below;
             }
-            StoreIn::Repair { batch } => {
-                let is_at_limit = self.damage.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
-                if self.superblock.is_truncating() || is_at_limit {
-                    return Some(StoreIn::Repair { batch });
-                }
-                self.repair(batch, disk);
-            }
-            StoreIn::Fetch { request_id, from, bytes } => {
-                if self.fetches.is_full() {
-                    return Some(StoreIn::Fetch { request_id, from, bytes });
-                }
-                self.fetch(request_id, from, bytes, disk);
-            }
+            StoreIn::Repair { .. } if !self.can_accept_repair() => return Some(request),
+            StoreIn::Repair { batch } => self.repair(batch, disk),
+            StoreIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
+            StoreIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
             StoreIn::SnapshotKeep { index } => self.root_files.keep(index, &mut self.ops, disk),
             StoreIn::SnapshotDiscard { index } => self.discard_checkpoint(index, disk),
             StoreIn::SnapshotRemove { index } => self.root_files.remove(index, &mut self.ops, disk),
@@ -281,6 +256,7 @@ impl Store {
         }
         let free_before = self.log.free_bytes(false);
         self.log.recycle(self.recycle_below.min(first_in_flight));
+        assert!(self.log.first_index() <= first_in_flight, "a batch was recycled during its write");
         self.pages.on_recycled(self.log.free_bytes(false) - free_before);
         if first_in_flight >= self.recycle_below {
             self.recycle_below = Index(0);
@@ -293,13 +269,13 @@ impl Store {
         let is_truncating = matches!(self.blocked_request, Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. }));
         if is_truncating
             || self.superblock.is_truncating()
-            || self.closing
+            || self.is_closing
             || self.in_flight.len() >= SEPARATE_WRITES_MAX
         {
             return;
         }
         let params = *self.log.params();
-        // How much may be written before the current checkpoint makes progress.
+        // The bytes of log that may be written before the current checkpoint makes progress.
         let mut budget = self.pages.log_allowance(self.log.used_bytes());
         while let Some((_, batch)) = self.queue.front()
             && budget > 0
@@ -343,6 +319,7 @@ impl Store {
     /// batches.
     fn advance_durable(&mut self) {
         let written = self.in_flight.written_index();
+        assert!(written <= self.log.last_index(), "batch {written} is written, but is not in the log");
         let last_intact = self.damage.unknown_slots.first().map_or(written, |damaged| damaged.prev().min(written));
         self.log.durable = self.log.durable.max(last_intact);
     }
@@ -358,13 +335,13 @@ impl Store {
     /// When no batch is in flight, writes a frame that records the durable index and the commit index. Returns the time of
     /// the next check.
     fn write_watermark_if_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
-        let has_input = !self.closing && (self.blocked_request.is_some() || !self.rx.is_empty());
+        let has_input = !self.is_closing && (self.blocked_request.is_some() || !self.rx.is_empty());
         let is_idle = self.in_flight.is_empty() && !has_input;
         if !is_idle || self.superblock.is_truncating() || self.ops.has_watermark_write() || !self.log.has_segment() {
             return Nanos::MAX;
         }
         let Some(due_at) = self.watermark.due_at(now, self.log.durable, self.log.commit()) else { return Nanos::MAX };
-        if now < due_at && !self.closing {
+        if now < due_at && !self.is_closing {
             return due_at;
         }
         self.watermark.on_frame_started(self.log.commit());
@@ -376,35 +353,35 @@ impl Store {
     /// Begins shutdown, which writes the watermark without delay. Without the watermark, recovery would mistake later damage to
     /// the last batches for a torn tail and truncate them.
     pub fn close(&mut self) {
-        self.closing = true;
+        self.is_closing = true;
     }
 
     /// Whether no log write is in flight, and the watermark is on the disk.
     pub fn is_closed(&self) -> bool {
         let is_watermark_written =
             self.watermark.covers(self.log.durable) || !self.log.has_segment() || self.superblock.is_truncating();
-        self.failed || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
+        self.has_failed || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
     }
 
     fn on_superblock_written(&mut self, disk: &mut impl Disk) {
-        let Some(completed) = self.superblock.on_written(&mut self.ops, disk) else { return };
-        self.log.set_superblock(completed.superblock);
-        if let Some(hard_state) = completed.hard_state {
+        let Some((superblock, change)) = self.superblock.on_written(&mut self.ops, disk) else { return };
+        self.log.set_superblock(superblock);
+        if let Some(hard_state) = change.hard_state {
             self.damage.forget_up_to(hard_state.base.index);
             self.advance_durable();
             self.outbox.push_back(StoreOut::HardStateSaved(hard_state));
         }
-        if let Some((epoch, after)) = completed.truncation {
+        if let Some((epoch, after)) = change.truncation {
             self.log.truncate(after);
             self.on_truncated();
             self.outbox.push_back(StoreOut::Truncated { epoch, after });
         }
-        if let Some(LogReset { epoch, base, .. }) = completed.reset {
+        if let Some(LogReset { epoch, base, .. }) = change.reset {
             self.log.restart(base);
             self.on_truncated();
             self.outbox.push_back(StoreOut::LogReset { epoch });
         }
-        if completed.file_count.is_some() {
+        if change.file_count.is_some() {
             self.on_segment_registered();
         }
         self.superblock.start(&self.log, &mut self.ops, disk);
@@ -418,7 +395,7 @@ impl Store {
     }
 
     fn fail(&mut self, fault: DiskFault) {
-        self.failed = true;
+        self.has_failed = true;
         self.blocked_request = None;
         self.outbox.clear(); // The failure supersedes all unsent responses.
         self.outbox.push_back(StoreOut::Failed(fault));
@@ -426,8 +403,9 @@ impl Store {
     }
 
     fn flush(&mut self) {
-        while self.tx.free_slots() > 0 {
-            let Some(response) = self.outbox.pop_front() else { break };
+        while self.tx.free_slots() > 0
+            && let Some(response) = self.outbox.pop_front()
+        {
             self.tx.send(response);
         }
     }

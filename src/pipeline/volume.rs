@@ -58,7 +58,7 @@ counters! {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct VolumeStats {
     /// The size limit of the data directory, in bytes.
     pub disk_limit: Counter,
@@ -77,7 +77,7 @@ pub struct VolumeStats {
     pub is_receiving: Counter,
     /// The number of blocking reads. It is an atomic instead of a `Counter`, because several threads write it.
     pub blocking_reads: AtomicU64,
-    /// `DamagedLeaves::reported` is not empty.
+    /// Whether `DamagedLeaves::reported` has entries.
     pub has_damage_reports: AtomicBool,
     damage: Mutex<DamagedLeaves>,
 }
@@ -95,37 +95,19 @@ pub struct DamagedLeaves {
 }
 
 impl VolumeStats {
-    /// Bytes that the state may grow to.
+    /// Creates statistics in which the size of the state is unlimited until the first measurement.
+    pub fn unlimited() -> Arc<VolumeStats> {
+        let volume = VolumeStats::default();
+        volume.state_limit.set(u64::MAX);
+        Arc::new(volume)
+    }
+
+    /// The size in bytes that the state may grow to.
     pub fn state_max(&self) -> u64 {
         self.state_limit.read().max(self.sole_voter_state_limit.read() * self.is_sole_voter.read())
     }
 
     pub fn damage(&self) -> MutexGuard<'_, DamagedLeaves> {
         self.damage.lock().expect("no holder of this lock can panic")
-    }
-}
-
-impl Default for VolumeStats {
-    /// The state is unlimited until the first measurement.
-    fn default() -> VolumeStats {
-        let [disk_limit, used_bytes, state_limit, sole_voter_state_limit, is_sole_voter, log_bytes, is_receiving] =
-            Default::default();
-        let (checkpoints, checkpoint_times, blocking_reads, has_damage_reports, damage) = Default::default();
-        let volume = VolumeStats {
-            disk_limit,
-            used_bytes,
-            state_limit,
-            sole_voter_state_limit,
-            is_sole_voter,
-            checkpoints,
-            checkpoint_times,
-            log_bytes,
-            is_receiving,
-            blocking_reads,
-            has_damage_reports,
-            damage,
-        };
-        volume.state_limit.set(u64::MAX);
-        volume
     }
 }

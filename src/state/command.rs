@@ -130,7 +130,7 @@ impl Envelope {
         out.resize(out.len().next_multiple_of(16), 0);
     }
 
-    /// Size of an envelope that starts with `flags`.
+    /// The size of an envelope that starts with `flags`.
     const fn size(flags: u32) -> usize {
         let fields = flags & (FLAG_PRINCIPAL | FLAG_SESSION | FLAG_REQUEST);
         if flags & FLAG_SHORT == 0 { ENVELOPE_BYTES } else { 24 + 8 * fields.count_ones() as usize }
@@ -237,16 +237,12 @@ mod tests {
         let words: [u64; 8] = [0x0002_0401_0000_0001, 5, 0, 0, 77, 3, u64::from(b'x'), 0];
         let bytes = words.map(u64::to_le_bytes).concat();
         let Command { envelope, payload } = Command::decode(&mut &bytes[..]).unwrap();
-        let expected = Envelope {
-            realm: 1,
-            kind: 4,
-            feature: 2,
-            principal: 5,
-            origin: Origin(77),
-            sequence: 3,
-            ..Envelope::default()
-        };
-        assert_eq!((envelope, payload), (expected, &b"x"[..]));
+        assert_eq!(payload, b"x");
+        let (origin, sequence) = (Origin(77), 3);
+        assert_eq!(
+            envelope,
+            Envelope { realm: 1, kind: 4, feature: 2, principal: 5, origin, sequence, ..Envelope::default() }
+        );
     }
 
     #[test]

@@ -8,7 +8,6 @@
 //! afterwards copies the last block. The end of a block is determined by its entries, and only whole blocks are dropped. So
 //! all replicas have the same blocks, and the digest is a sum over blocks.
 
-mod frozen;
 mod links;
 #[cfg(test)]
 mod tests;
@@ -16,12 +15,10 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-pub use frozen::FrozenHistory;
 use links::Links;
 use quorate_base::checksum::{hash64, hash128_seeded};
 
-use crate::table::OutOfOrder;
-use crate::table::prefetch_lines;
+use crate::table::{OutOfOrder, prefetch_lines};
 use crate::varint;
 
 /// A block is full once it reaches this size. A history of 4 GiB has eight thousand blocks and freezes in less than a
@@ -45,6 +42,24 @@ pub struct History {
     /// The memory of a dropped block, for reuse.
     spare_block: Option<Block>,
     superseded_bytes: u64,
+}
+
+/// A point-in-time view of a history, for a single sequential scan.
+pub struct FrozenHistory {
+    /// The blocks that have yet to be read, oldest first.
+    pub(crate) blocks: VecDeque<Arc<Block>>,
+    /// The entry count and the digest of the whole history.
+    pub(crate) count: u64,
+    pub(crate) digest: u128,
+}
+
+/// Yields the blocks for `History::load`, and keeps no reference to a block that it has returned.
+impl Iterator for FrozenHistory {
+    type Item = Arc<Block>;
+
+    fn next(&mut self) -> Option<Arc<Block>> {
+        self.blocks.pop_front()
+    }
 }
 
 /// A run of consecutive entries. Histories are stored in blocks, both in memory and in snapshots.
@@ -84,6 +99,11 @@ pub struct Entry<'a> {
 }
 
 impl Block {
+    /// The size of the stored form, which is `ends` followed by `bytes`.
+    pub(crate) fn stored_len(&self) -> usize {
+        self.ends.as_flattened().len() + self.bytes.len()
+    }
+
     fn is_full(&self) -> bool {
         self.bytes.len() >= BLOCK_BYTES
     }
@@ -120,7 +140,8 @@ impl Block {
     }
 
     fn clear(&mut self, first: u64) {
-        (self.first, self.has_no_deletes) = (first, true);
+        self.first = first;
+        self.has_no_deletes = true;
         self.lifecycle_entries.get_or_insert_default().clear();
         self.ends.clear();
         self.bytes.clear();
@@ -146,12 +167,12 @@ impl History {
         self.blocks.is_empty()
     }
 
-    /// Bytes of all entries.
+    /// The total size of all entries.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of the entries from `number` on.
+    /// The total size of the entries from `number` on.
     pub fn bytes_from(&self, number: u64) -> u64 {
         let block_bytes = |block: &Arc<Block>| {
             let skipped = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
@@ -175,7 +196,7 @@ impl History {
 
     /// Sets the number of the next entry. The history must be empty.
     pub fn start_at(&mut self, number: u64) {
-        assert!(self.is_empty(), "entries have their numbers");
+        assert!(self.is_empty(), "a history with entries cannot be renumbered");
         self.end = number;
         self.links = Links::default();
     }
@@ -183,10 +204,35 @@ impl History {
     /// Appends an entry whose body is the concatenation of `parts`. Returns its encoded size.
     pub fn push(&mut self, previous: Option<u64>, kind: ChangeKind, parts: &[&[u8]]) -> usize {
         let distance = previous.map_or(0, |number| self.end - number);
-        self.append(distance, kind, |bytes| {
-            varint::encode(distance, bytes);
-            parts.iter().for_each(|part| bytes.extend_from_slice(part));
-        })
+        if self.blocks.back().is_none_or(|block| block.is_full()) {
+            self.open_block();
+        }
+        let block = self.blocks.back_mut().expect("just opened");
+        if Arc::strong_count(block) > 1 {
+            self.superseded_bytes += block.bytes.capacity() as u64;
+        }
+        let block = Arc::make_mut(block);
+        block.has_no_deletes &= kind != ChangeKind::Deleted;
+        if kind != ChangeKind::Updated
+            && let Some(lifecycle_entries) = &mut block.lifecycle_entries
+        {
+            lifecycle_entries.push(block.ends.len() as u32);
+        }
+        let old_len = block.bytes.len();
+        // Prefetch ahead of the write. A new block is not in the CPU cache, and the next atomic instruction would wait for every
+        // store that misses.
+        prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
+        varint::encode(distance, &mut block.bytes);
+        parts.iter().for_each(|part| block.bytes.extend_from_slice(part));
+        let new_len = block.bytes.len();
+        block.ends.push((new_len as u32).to_le_bytes());
+        if block.is_full() {
+            self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
+        }
+        self.bytes += (new_len - old_len) as u64;
+        self.links.push(self.end, distance);
+        self.end += 1;
+        new_len - old_len
     }
 
     /// Validates and appends a stored block. The arguments are the fields of [`Block`].
@@ -220,37 +266,6 @@ impl History {
         Ok(())
     }
 
-    fn append(&mut self, distance: u64, kind: ChangeKind, write: impl FnOnce(&mut Vec<u8>)) -> usize {
-        if self.blocks.back().is_none_or(|block| block.is_full()) {
-            self.open_block();
-        }
-        let block = self.blocks.back_mut().expect("just opened");
-        if Arc::strong_count(block) > 1 {
-            self.superseded_bytes += block.bytes.capacity() as u64;
-        }
-        let block = Arc::make_mut(block);
-        block.has_no_deletes &= kind != ChangeKind::Deleted;
-        if kind != ChangeKind::Updated
-            && let Some(lifecycle_entries) = &mut block.lifecycle_entries
-        {
-            lifecycle_entries.push(block.ends.len() as u32);
-        }
-        let old_len = block.bytes.len();
-        // Prefetch ahead of the write. A new block is not in the CPU cache, and the next atomic instruction would wait for every
-        // store that misses.
-        prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
-        write(&mut block.bytes);
-        let new_len = block.bytes.len();
-        block.ends.push((new_len as u32).to_le_bytes());
-        if block.is_full() {
-            self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
-        }
-        self.bytes += (new_len - old_len) as u64;
-        self.links.push(self.end, distance);
-        self.end += 1;
-        new_len - old_len
-    }
-
     fn open_block(&mut self) {
         let mut block = self.spare_block.take().unwrap_or_default();
         block.clear(self.end);
@@ -272,7 +287,7 @@ impl History {
             if Arc::strong_count(&block) > 1 {
                 self.superseded_bytes += block.bytes.capacity() as u64;
             }
-            // Keep its memory if it has the usual size and no frozen view shares it.
+            // Keep the block's memory for reuse if it has the usual size and no frozen view shares it.
             self.spare_block = Arc::into_inner(block).filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
             self.links.truncate_front(self.first());
         }
@@ -298,23 +313,21 @@ impl History {
         Some(block.entry((number - block.first) as usize))
     }
 
+    /// The blocks that hold the entries from `number` on, each with the position of the first such entry in it.
+    fn blocks_from(&self, number: u64) -> impl Iterator<Item = (&Block, usize)> {
+        let index = self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
+        self.blocks.range(index..).map(move |block| (&**block, number.saturating_sub(block.first) as usize))
+    }
+
     /// The entries from `number` on.
     pub fn iter_from(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        let number = number.max(self.first());
-        let index = self.block_index(number).unwrap_or(self.blocks.len());
-        self.blocks.range(index..).flat_map(move |block| {
-            let skip = number.saturating_sub(block.first) as usize;
-            (skip..block.ends.len()).map(|index| block.entry(index))
-        })
+        self.blocks_from(number).flat_map(|(block, skip)| (skip..block.ends.len()).map(|index| block.entry(index)))
     }
 
     /// The entries from `number` on at which keys were created or deleted. Blocks loaded from a snapshot lack this information,
     /// so all their entries are returned.
     pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        let number = number.max(self.first());
-        let index = self.block_index(number).unwrap_or(self.blocks.len());
-        self.blocks.range(index..).flat_map(move |block| {
-            let skip = number.saturating_sub(block.first) as usize;
+        self.blocks_from(number).flat_map(|(block, skip)| {
             let indexed = block.lifecycle_entries.as_deref().unwrap_or_default();
             let unindexed = if block.lifecycle_entries.is_some() { 0..0 } else { skip..block.ends.len() };
             let indexed = &indexed[indexed.partition_point(|&index| (index as usize) < skip)..];
@@ -371,22 +384,12 @@ impl History {
 
     /// Returns a read-only view. A view has no links, so it does not support `successor`.
     pub fn view(&self) -> History {
-        let History { blocks, end, bytes, sealed_digest, .. } = self;
-        let (end, bytes, sealed_digest) = (*end, *bytes, *sealed_digest);
-        History {
-            blocks: blocks.clone(),
-            end,
-            bytes,
-            sealed_digest,
-            links: Links::default(),
-            is_view: true,
-            spare_block: None,
-            superseded_bytes: 0,
-        }
+        let History { end, bytes, sealed_digest, .. } = *self;
+        History { blocks: self.blocks.clone(), end, bytes, sealed_digest, is_view: true, ..History::default() }
     }
 
     /// Returns a frozen view for a single sequential scan.
     pub fn freeze(&self) -> FrozenHistory {
-        FrozenHistory::new(self.blocks.clone(), self.len(), self.bytes, self.digest())
+        FrozenHistory { blocks: self.blocks.clone(), count: self.len(), digest: self.digest() }
     }
 }

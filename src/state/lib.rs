@@ -8,6 +8,7 @@
 pub mod checkpoint;
 pub mod command;
 pub mod history;
+mod location;
 pub mod snapshot;
 pub mod table;
 pub mod timers;

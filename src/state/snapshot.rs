@@ -20,7 +20,8 @@ pub use measure::SizeCalculator;
 use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 
 use super::history::{self, FrozenHistory, History};
-use super::table::{Builder, FrozenTable, OutOfOrder, Table};
+use super::location::PartId;
+use super::table::{Builder, FrozenTable, LeafImage, OutOfOrder, Table};
 
 pub const CHUNK_RECORDS: u32 = 4096;
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -125,8 +126,8 @@ impl From<FrozenTable> for Part {
 impl Part {
     fn count_and_digest(&self) -> (u64, u128) {
         match self {
-            Part::Table(table) => (table.len(), table.digest()),
-            Part::History(history) => (history.len(), history.digest()),
+            Part::Table(table) => (table.count, table.digest),
+            Part::History(history) => (history.count, history.digest),
         }
     }
 }
@@ -144,14 +145,6 @@ impl LoadedPart {
         match self {
             LoadedPart::Table(table) => table.bytes(),
             LoadedPart::History(history) => history.bytes(),
-        }
-    }
-
-    fn empty(table_number: u8) -> LoadedPart {
-        if table_number == HISTORY_TABLE {
-            LoadedPart::History(History::default())
-        } else {
-            LoadedPart::Table(Table::new())
         }
     }
 }
@@ -201,8 +194,8 @@ impl SnapshotEncoder {
                 Part::History(_) if self.records > 0 => return EncodeStep::Chunk(self.seal(KIND_RECORDS)),
                 Part::History(history) => {
                     if let Some(block) = history.next() {
-                        let table_number = (*realm, *table_number);
-                        return EncodeStep::Chunk(self.encode_block(table_number, &block));
+                        let id = [*realm, *table_number];
+                        return EncodeStep::Chunk(self.encode_block(id, &block));
                     }
                     None
                 }
@@ -232,12 +225,12 @@ impl SnapshotEncoder {
         EncodeStep::More
     }
 
-    fn encode_block(&mut self, (realm, table_number): (u8, u8), block: &history::Block) -> Block {
+    fn encode_block(&mut self, id: PartId, block: &history::Block) -> Block {
         let ends = block.ends.as_flattened();
-        self.chunk = BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + ends.len() + block.bytes.len());
+        self.chunk = BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + block.stored_len());
         self.chunk.grow(HEADER_BYTES);
         let mut header = [0; BLOCK_HEADER_BYTES];
-        (header[0], header[1]) = (realm, table_number);
+        header[..2].copy_from_slice(&id);
         header[8..].copy_from_slice(&block.first.to_le_bytes());
         [&header[..], ends, &block.bytes].into_iter().for_each(|piece| self.chunk.extend(piece));
         self.records = block.ends.len() as u32;
@@ -268,9 +261,10 @@ impl SnapshotEncoder {
 }
 
 /// Builds the tables of a snapshot from its bytes, as they arrive.
+#[derive(Default)]
 pub struct Loader {
     index: Index,
-    /// Bytes of an incomplete chunk.
+    /// The bytes received so far of an incomplete chunk.
     partial_chunk: Vec<u8>,
     /// The offset of the current chunk in the snapshot.
     offset: u64,
@@ -284,15 +278,6 @@ pub struct Loader {
 enum PartBuilder {
     Table(Builder),
     History(History),
-}
-
-impl PartBuilder {
-    fn finish(self) -> LoadedPart {
-        match self {
-            PartBuilder::Table(builder) => LoadedPart::Table(builder.finish()),
-            PartBuilder::History(history) => LoadedPart::History(history),
-        }
-    }
 }
 
 struct ChunkHeader {
@@ -335,8 +320,7 @@ impl ChunkHeader {
 impl Loader {
     /// Creates a loader that expects the snapshot of log index `index`.
     pub fn new(index: Index) -> Loader {
-        let (partial_chunk, parts) = (Vec::new(), Vec::new());
-        Loader { index, partial_chunk, offset: 0, chunk_number: 0, parts, current_part: None, is_complete: false }
+        Loader { index, ..Loader::default() }
     }
 
     /// Consumes the next bytes, in pieces of any size. Returns true once the footer has arrived and all tables match it.
@@ -400,16 +384,13 @@ impl Loader {
     }
 
     fn load_records(&mut self, count: u32, mut body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
+        let malformed = || SnapshotError::Malformed { chunk_number };
         for _ in 0..count {
-            let Some((header, rest)) = body.split_first_chunk::<RECORD_HEADER_BYTES>() else {
-                return Err(SnapshotError::Malformed { chunk_number });
-            };
+            let (header, rest) = body.split_first_chunk::<RECORD_HEADER_BYTES>().ok_or_else(malformed)?;
             let (realm, table_number) = (header[0], header[1]);
             let key_len = usize::from(u16::from_le_bytes([header[2], header[3]]));
             let value_len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
-            let Some((record, rest)) = rest.split_at_checked(key_len + value_len) else {
-                return Err(SnapshotError::Malformed { chunk_number });
-            };
+            let (record, rest) = rest.split_at_checked(key_len + value_len).ok_or_else(malformed)?;
             body = rest;
             let Some(PartBuilder::Table(table)) = self.part_builder(realm, table_number) else {
                 return Err(SnapshotError::Misplaced { chunk_number });
@@ -417,7 +398,7 @@ impl Loader {
             let result = table.push(&record[..key_len], &record[key_len..]);
             result.map_err(|source| SnapshotError::OutOfOrder { chunk_number, source })?;
         }
-        if body.is_empty() { Ok(()) } else { Err(SnapshotError::Malformed { chunk_number }) }
+        if body.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 
     fn load_block(&mut self, count: u32, body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
@@ -434,7 +415,7 @@ impl Loader {
 
     /// Returns the builder for this table, starting a new one if needed. Returns `None` if the table is out of order.
     fn part_builder(&mut self, realm: u8, table_number: u8) -> Option<&mut PartBuilder> {
-        let current = self.current_part.as_ref().map(|(r, p, _)| (*r, *p));
+        let current = self.current_part.as_ref().map(|part| (part.0, part.1));
         if current != Some((realm, table_number)) {
             if current.is_some_and(|current| current > (realm, table_number)) {
                 return None;
@@ -450,9 +431,12 @@ impl Loader {
     }
 
     fn finish_part(&mut self) {
-        if let Some((realm, table_number, part)) = self.current_part.take() {
-            self.parts.push((realm, table_number, part.finish()));
-        }
+        let Some((realm, table_number, builder)) = self.current_part.take() else { return };
+        let part = match builder {
+            PartBuilder::Table(builder) => LoadedPart::Table(builder.finish()),
+            PartBuilder::History(history) => LoadedPart::History(history),
+        };
+        self.parts.push((realm, table_number, part));
     }
 
     fn load_footer(&mut self, count: u32, body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
@@ -466,8 +450,11 @@ impl Loader {
             let (realm, table_number) = (entry[0], entry[1]);
             let count = u64::from_le_bytes(entry[8..16].try_into().unwrap());
             let digest = u128::from_le_bytes(entry[16..32].try_into().unwrap());
-            let found = loaded.next_if(|(r, p, _)| (*r, *p) == (realm, table_number));
-            let (_, _, part) = found.unwrap_or((realm, table_number, LoadedPart::empty(table_number)));
+            let part = match loaded.next_if(|part| (part.0, part.1) == (realm, table_number)) {
+                Some((.., part)) => part,
+                None if table_number == HISTORY_TABLE => LoadedPart::History(History::default()),
+                None => LoadedPart::Table(Table::new()),
+            };
             if part.count_and_digest() != (count, digest) {
                 return Err(SnapshotError::DigestMismatch { realm, table: table_number });
             }
@@ -487,7 +474,7 @@ impl Loader {
     }
 
     /// Removes and returns the full pages of the current table. Afterwards only that table's count and digest are valid.
-    pub(crate) fn take_leaves(&mut self) -> Option<([u8; 2], Vec<crate::table::LeafImage>)> {
+    pub(crate) fn take_leaves(&mut self) -> Option<(PartId, Vec<LeafImage>)> {
         let Some((realm, table_number, PartBuilder::Table(table))) = &mut self.current_part else {
             return None;
         };

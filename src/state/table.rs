@@ -37,7 +37,7 @@ pub(crate) use image::{LeafDecoder, LeafImage};
 use inner::{Children, Inner, Node};
 pub use key::{KeyTooLong, TableKey};
 use leaf::Leaf;
-pub use leaf::{LeafRef, LeafRequest, PrefetchSet};
+pub use leaf::{LeafReader, LeafRef, LeafRequest, PrefetchSet};
 pub use leaf_requests::{LeafPrefetcher, ScanRange};
 pub(crate) use load::InnerNodeBuilder;
 pub use load::{Builder, OutOfOrder};
@@ -61,6 +61,7 @@ const DEPTH_MAX: usize = 12;
 /// use.
 pub const PREFETCH_KEYS_MAX: usize = 16;
 
+#[derive(Default)]
 pub struct Table {
     root: Node,
     count: u64,
@@ -103,23 +104,9 @@ impl TreePath {
     }
 }
 
-impl Default for Table {
-    fn default() -> Table {
-        Table::new()
-    }
-}
-
 impl Table {
     pub fn new() -> Table {
-        Table {
-            root: Node::Leaf(Leaf::empty()),
-            count: 0,
-            bytes: 0,
-            digest: 0,
-            pool: PagePool::default(),
-            path_cache: None,
-            summaries: None,
-        }
+        Table::default()
     }
 
     /// The number of records.
@@ -131,7 +118,7 @@ impl Table {
         self.count == 0
     }
 
-    /// Bytes of all keys and values.
+    /// The total size of all keys and values.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -152,40 +139,38 @@ impl Table {
         self.pool.paging.page(leaf)
     }
 
+    /// The page whose key range covers `key`.
     #[inline]
-    pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
+    fn find_page(&self, key: &[u8]) -> PageView<'_> {
         let mut node = match &self.root {
-            Node::Leaf(page) => return get_in_page(self.page(page), key),
+            Node::Leaf(leaf) => return PageView(self.page(leaf)),
             Node::Inner(inner) => inner,
         };
         loop {
             let index = node.find(key);
             match &node.children {
-                Children::Leaves(leaves) => return get_in_page(self.page(&leaves[index]), key),
+                Children::Leaves(leaves) => return PageView(self.page(&leaves[index])),
                 Children::Inners(inners) => node = &inners[index],
             }
         }
     }
 
+    #[inline]
+    pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
+        let page = self.find_page(key);
+        page.find(key).ok().map(|index| page.value(index))
+    }
+
     /// The first record whose key is not less than `key`.
     #[inline]
     pub fn first_from(&self, key: &[u8]) -> Option<(Key<'_>, &[u8])> {
-        let mut node = match &self.root {
-            Node::Leaf(page) => return first_in_page(self.page(page), key),
-            Node::Inner(inner) => inner,
-        };
-        loop {
-            let index = node.find(key);
-            match &node.children {
-                // If `key` is after the last record of its page, the result is the first record of the next
-                // page, found with an iterator.
-                Children::Leaves(leaves) => {
-                    return first_in_page(self.page(&leaves[index]), key)
-                        .or_else(|| self.ascend(Bound::Included(key)).next());
-                }
-                Children::Inners(inners) => node = &inners[index],
-            }
+        let page = self.find_page(key);
+        let (Ok(index) | Err(index)) = page.find(key);
+        if index < page.count() {
+            return Some((page.key(index), page.value(index)));
         }
+        // `key` sorts after the last record of its page, so the result is the first record of the next page, if there is one.
+        if let Node::Leaf(_) = self.root { None } else { self.ascend(Bound::Included(key)).next() }
     }
 
     /// The number of records with keys less than `key`, without visiting them.
@@ -226,7 +211,8 @@ impl Table {
                 Children::Inners(inners) => node = Some(&inners[index]),
             }
         }
-        (path.level, path.slot) = (0, leaf.find(key));
+        path.level = 0;
+        path.slot = leaf.find(key);
         path
     }
 
@@ -271,10 +257,8 @@ impl Table {
         let split: Vec<(Vec<u8>, Node)> = match &mut self.root {
             Node::Leaf(leaf) => {
                 let split = page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
-                split
-                    .into_iter()
-                    .map(|(separator, page)| (separator, Node::Leaf(put.pool.changes.new_leaf(page))))
-                    .collect()
+                let changes = &mut put.pool.changes;
+                split.into_iter().map(|(separator, page)| (separator, Node::Leaf(changes.new_leaf(page)))).collect()
             }
             Node::Inner(inner) => {
                 let split = inner.put(path, &mut put);
@@ -283,8 +267,7 @@ impl Table {
         };
         let replaced = put.replaced;
         if !split.is_empty() {
-            let old = std::mem::replace(&mut self.root, Node::Leaf(Leaf::empty()));
-            let nodes = std::iter::once((Vec::new(), old)).chain(split).collect();
+            let nodes = std::iter::once((Vec::new(), std::mem::take(&mut self.root))).chain(split).collect();
             self.root = Node::Inner(Arc::new(Inner::new(nodes)));
         }
         self.digest = self.digest.wrapping_add(record_hash(key_hash, value));
@@ -307,7 +290,7 @@ impl Table {
         let (old_hash, len) = (record_hash(hash64(key), value), key.len() + value.len());
         match &mut self.root {
             Node::Leaf(leaf) => {
-                let index = PageView(self.pool.paging.page(leaf)).find(key).expect("just seen");
+                let index = PageView(self.pool.paging.page(leaf)).find(key).expect("the key was found above");
                 page::remove(self.pool.mark_dirty(leaf, index == 0), index, &mut self.pool);
             }
             Node::Inner(inner) => {
@@ -328,18 +311,18 @@ impl Table {
             self.root = match &inner.children {
                 Children::Leaves(leaves) if leaves.len() == 1 => Node::Leaf(leaves[0].clone()),
                 Children::Inners(inners) if inners.len() == 1 => Node::Inner(inners[0].clone()),
-                children if children.len() == 0 => Node::Leaf(Leaf::empty()),
+                children if children.len() == 0 => Node::default(),
                 _ => return,
             };
         }
     }
 
-    /// Records in ascending order of keys.
+    /// Iterates over the records in ascending key order, starting at `from`.
     pub fn ascend(&self, from: Bound<&[u8]>) -> Ascend<'_> {
         Ascend::new(self, from)
     }
 
-    /// Records in descending order of keys, from `from` down.
+    /// Iterates over the records in descending key order, starting at `from`.
     pub fn descend(&self, from: Bound<&[u8]>) -> Descend<'_> {
         Descend::new(self, from)
     }
@@ -351,17 +334,7 @@ impl Table {
 
     /// Returns a copy-on-write view that supports random access. Takes constant time.
     pub fn view(&self) -> Table {
-        let Table { root, count, bytes, digest, .. } = self;
-        let pool = self.pool.for_view();
-        Table {
-            root: root.clone(),
-            count: *count,
-            bytes: *bytes,
-            digest: *digest,
-            pool,
-            path_cache: None,
-            summaries: None,
-        }
+        Table { root: self.root.clone(), pool: self.pool.for_view(), path_cache: None, summaries: None, ..*self }
     }
 
     /// Takes the summaries (see `checkpoint::SummaryFn`) of a table that was just opened from a checkpoint. The realm rebuilds
@@ -374,17 +347,4 @@ impl Table {
     pub fn freeze(&self) -> FrozenTable {
         FrozenTable::new(self)
     }
-}
-
-#[inline]
-fn get_in_page<'a>(page: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    let view = PageView(page);
-    view.find(key).ok().map(|index| view.value(index))
-}
-
-#[inline]
-fn first_in_page<'a>(page: &'a [u8], key: &[u8]) -> Option<(Key<'a>, &'a [u8])> {
-    let view = PageView(page);
-    let index = view.find(key).unwrap_or_else(|index| index);
-    (index < view.count()).then(|| (view.key(index), view.value(index)))
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use quorate_base::Nanos;
 
-/// A map by id. It is sorted, because nothing here may depend on the seed of a hash function.
+/// A map by id. It is sorted, because replicated state must not depend on the seed of a hash function.
 pub type ById<T> = BTreeMap<u64, T>;
 
 #[derive(Default)]
@@ -63,13 +63,9 @@ impl Timers {
 
     /// Renews a timer. Returns false if it is unknown, or its expiry was already proposed.
     pub fn renew(&mut self, id: u64, now: Nanos) -> bool {
-        match self.timers.get_mut(&id) {
-            Some(timer) if !timer.is_expiring => {
-                timer.renewed_at = timer.renewed_at.max(now);
-                true
-            }
-            _ => false,
-        }
+        let Some(timer) = self.timers.get_mut(&id).filter(|timer| !timer.is_expiring) else { return false };
+        timer.renewed_at = timer.renewed_at.max(now);
+        true
     }
 
     /// The time until the timer's deadline, or `None` if no timer has this id.
@@ -82,7 +78,8 @@ impl Timers {
     pub fn restart_all(&mut self, now: Nanos) {
         self.leader_since = now;
         let restart = |(&id, timer): (&u64, &mut Timer)| {
-            (timer.renewed_at, timer.is_expiring) = (timer.renewed_at.min(now), false);
+            timer.renewed_at = timer.renewed_at.min(now);
+            timer.is_expiring = false;
             Reverse((now.plus(timer.timeout), id, timer.generation))
         };
         self.queue = self.timers.iter_mut().map(restart).collect();
@@ -147,22 +144,22 @@ mod tests {
         assert_eq!(timers.next_deadline(), Nanos(10));
         assert!(expire_due(&mut timers, 9).is_empty());
         assert_eq!(expire_due(&mut timers, 10), [1]);
-        assert!(!timers.renew(1, Nanos(10)), "proposed: too late");
+        assert!(!timers.renew(1, Nanos(10)), "its expiry was already proposed");
         assert!(expire_due(&mut timers, 14).is_empty());
         assert_eq!(expire_due(&mut timers, 15), [2]);
         timers.remove(1);
         timers.set(1, Nanos(10), Nanos(16));
-        assert!(timers.renew(1, Nanos(16)), "a new one of the same name");
+        assert!(timers.renew(1, Nanos(16)), "a new timer with the same id");
     }
 
     #[test]
-    fn a_new_leader_starts_every_timer_in_full() {
+    fn a_new_leader_restarts_every_timer() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
         timers.set(2, Nanos(10), Nanos(0));
         timers.expire_due(Nanos(10), 1, |_| {});
         timers.restart_all(Nanos(100));
-        assert!(timers.renew(1, Nanos(100)) && timers.renew(2, Nanos(101)), "deposed first: it lives");
+        assert!(timers.renew(1, Nanos(100)) && timers.renew(2, Nanos(101)), "the expiry was never committed");
         assert!(expire_due(&mut timers, 109).is_empty());
         assert_eq!(expire_due(&mut timers, 110), [1]);
         assert_eq!(expire_due(&mut timers, 111), [2]);
@@ -194,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_entries_do_not_pile_up() {
+    fn stale_queue_entries_are_purged() {
         let mut timers = Timers::default();
         for id in 0..10_000 {
             timers.set(id, Nanos::from_millis(1_000_000), Nanos(0));

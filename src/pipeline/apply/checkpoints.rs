@@ -45,7 +45,7 @@ impl Apply {
 
     /// Runs a bounded amount of checkpoint, restore, transfer and paging work. Returns the time of the next poll.
     pub(super) fn poll_checkpoints(&mut self, has_pending_commands: bool) -> Nanos {
-        if self.halted {
+        if self.is_halted {
             return Nanos::MAX;
         }
         self.begin_checkpoint();
@@ -58,16 +58,16 @@ impl Apply {
                 break;
             }
         }
-        let is_restoring = self.step_restore();
+        let is_loading = self.step_load();
         let deadline = self.poll_transfers().min(self.poll_paging());
-        if is_restoring || has_work(self) { self.now } else { self.checkpoint_begins_at().min(deadline) }
+        if is_loading || has_work(self) { self.now } else { self.checkpoint_begins_at().min(deadline) }
     }
 
     /// Passes a completed page file read to the component that issued it.
     pub(super) fn on_pages_read(&mut self, request_id: u64, bytes: &[u8]) {
         if !self.on_leaves_read(request_id, bytes) {
-            self.on_restored_bytes(request_id, bytes);
-            self.on_transfer_bytes(request_id, bytes);
+            self.on_loader_read(request_id, bytes);
+            self.on_transfer_read(request_id, bytes);
         }
     }
 }

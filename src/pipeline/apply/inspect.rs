@@ -22,10 +22,10 @@ impl Apply {
             "applied {}, {} batches queued, stateless {}, loading {:?}, saving {:?}, halted {}",
             self.applied,
             self.queue.len(),
-            self.stateless,
+            self.is_stateless,
             self.loader.as_ref().map(|loader| loader.base.index),
             self.checkpointer.active_index(),
-            self.halted
+            self.is_halted
         )
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use quorate_base::{Index, Nanos, NodeId};
+use quorate_realms::Machine;
 use quorate_state::checkpoint::{EvictionCursor, Preloader};
 use quorate_state::{Command, PrefetchSet};
 
@@ -21,8 +22,9 @@ const PARKED_MAX: usize = 4096;
 /// The maximum bytes of repaired leaves that are kept for read views, not counting the newest leaf.
 const REPAIRED_BYTES_MAX: usize = 4 << 20;
 /// Eviction visits one inner node per turn for every this many bytes over the budget.
-const EXCESS_PER_NODE: u64 = 32 << 10;
-const EVICTION_NODES_PER_TURN: std::ops::RangeInclusive<u64> = 8..=512;
+const EXCESS_BYTES_PER_NODE: u64 = 32 << 10;
+const EVICTION_NODES_MIN: u64 = 8;
+const EVICTION_NODES_MAX: u64 = 512;
 /// Eviction yields after this many leaves, which take about a third of a millisecond.
 const EVICTIONS_PER_TURN: u64 = 1024;
 /// After this many sweeps without an eviction, only dirty leaves remain. The first sweep may be partial, and the second clears
@@ -47,26 +49,24 @@ pub(super) struct Paging {
     pub resumed: Vec<Reads>,
     eviction_cursor: EvictionCursor,
     /// The number of sweeps left before eviction pauses.
-    sweeps_left: u8,
+    remaining_sweeps: u8,
     has_warned: bool,
 }
 
 impl Paging {
-    /// Call this when more leaves may have become evictable.
+    /// Restarts the eviction sweeps, because more leaves may have become evictable.
     pub fn resume_eviction(&mut self) {
-        self.sweeps_left = IDLE_SWEEPS_MAX;
+        self.remaining_sweeps = IDLE_SWEEPS_MAX;
     }
 
-    fn resume_reads(&mut self, position: u64) {
-        for (edge_id, item, query) in self.parked.remove(&position).unwrap_or_default() {
+    fn resume_reads(&mut self, offset: u64) {
+        for (edge_id, item, query) in self.parked.remove(&offset).unwrap_or_default() {
             self.parked_count -= 1;
             let index = self.resumed.iter().position(|reads| reads.edge_id == edge_id).unwrap_or_else(|| {
                 self.resumed.push(Reads { edge_id, ..Reads::default() });
                 self.resumed.len() - 1
             });
-            let reads = &mut self.resumed[index];
-            reads.queries.extend_from_slice(&query);
-            reads.items.push(ReadItem { end: reads.queries.len() as u32, ..item });
+            self.resumed[index].push(item, &query);
         }
     }
 }
@@ -81,11 +81,17 @@ pub(super) enum Readiness {
     Blocked,
 }
 
+/// Adds the evicted leaves of the query at `index` to `prefetch`. Returns true if the query reads a single key.
+fn request_query_leaves(machine: &Machine, reads: &Reads, index: usize, prefetch: &mut PrefetchSet) -> bool {
+    let ReadItem { realm, user, .. } = reads.items[index];
+    machine.request_query_leaves(realm, user, reads.query(index), prefetch)
+}
+
 impl Apply {
     /// Resets paging after the state has been replaced, and resumes all parked reads.
     pub(super) fn restart_paging(&mut self) {
-        while let Some((&position, _)) = self.paging.parked.first_key_value() {
-            self.paging.resume_reads(position);
+        while let Some((&offset, _)) = self.paging.parked.first_key_value() {
+            self.paging.resume_reads(offset);
         }
         self.paging = Paging { resumed: std::mem::take(&mut self.paging.resumed), ..Paging::default() };
         self.checkpointer.update_dirty_stats(&self.machine);
@@ -133,15 +139,15 @@ impl Apply {
         if pager.is_blocked(Waiter::Query) {
             return Readiness::Blocked;
         }
-        let (item, query) = (reads.items[index], reads.query(index));
         prefetch.clear();
-        let is_single = self.machine.request_query_leaves(item.realm, item.user, query, prefetch);
+        let is_single = request_query_leaves(&self.machine, reads, index, prefetch);
         match prefetch[..] {
             [] => return Readiness::Ready,
             // An evicted leaf cannot change, so the read returns the same result later as it would now.
             [leaf] if is_single && *parked_count < PARKED_MAX => {
                 pager.request_urgent(None, prefetch);
-                parked.entry(leaf.offset()).or_default().push((reads.edge_id, item, query.to_vec()));
+                let read = (reads.edge_id, reads.items[index], reads.query(index).to_vec());
+                parked.entry(leaf.offset()).or_default().push(read);
                 *parked_count += 1;
                 return Readiness::Parked;
             }
@@ -150,12 +156,7 @@ impl Apply {
         prefetch.clear();
         for later_index in (index + 1..reads.items.len()).take(PREFETCH_QUERIES) {
             if prefetch.len() < PREFETCH_QUERIES {
-                self.machine.request_query_leaves(
-                    reads.items[later_index].realm,
-                    reads.items[later_index].user,
-                    reads.query(later_index),
-                    prefetch,
-                );
+                request_query_leaves(&self.machine, reads, later_index, prefetch);
             }
         }
         pager.prefetch(prefetch);
@@ -173,8 +174,8 @@ impl Apply {
     }
 
     fn on_leaves_loaded(&mut self) {
-        while let Some(position) = self.paging.pager.completed.pop() {
-            self.paging.resume_reads(position);
+        while let Some(offset) = self.paging.pager.completed.pop() {
+            self.paging.resume_reads(offset);
         }
         self.paging.resume_eviction();
         self.paging.repairer.wake();
@@ -182,28 +183,28 @@ impl Apply {
     }
 
     /// Serves a peer's request for the records of a leaf that is damaged on the peer's disk.
-    pub(super) fn on_leaf_request(&mut self, to: NodeId, position: u64, request: &[u8]) {
+    pub(super) fn on_leaf_request(&mut self, to: NodeId, offset: u64, request: &[u8]) {
         let (checkpoint_index, loader) = (&self.checkpointer.checkpoint_index, &mut self.paging.pager.loader);
         if let Some(bytes) = checkpoint_index.serve_repair(&mut self.machine, loader, request) {
-            self.notify_order(ApplyOut::LeafResponse { to, offset: position, bytes });
+            self.notify_order(ApplyOut::LeafResponse { to, offset, bytes });
         }
     }
 
-    pub(super) fn on_leaf_response(&mut self, from: NodeId, position: u64, bytes: &[u8]) {
+    pub(super) fn on_leaf_response(&mut self, from: NodeId, offset: u64, bytes: &[u8]) {
         let Paging { pager, repairer, .. } = &mut self.paging;
-        if let Some(leaf) =
-            repairer.on_response((&self.checkpointer.checkpoint_index, pager), &mut self.machine, position, bytes)
-        {
-            tracing::info!(%from, "a damaged page was repaired with the records of a peer");
-            self.checkpoint_config.volume.checkpoints.repaired_leaves.add(1);
-            let mut damage = self.checkpoint_config.volume.damage();
-            while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
-                damage.repaired.pop_back();
-            }
-            damage.repaired.push_front((leaf, bytes.to_vec()));
-            drop(damage);
-            self.on_leaves_loaded();
+        let checkpoint_index = &self.checkpointer.checkpoint_index;
+        let Some(leaf) = repairer.on_response(checkpoint_index, pager, &mut self.machine, offset, bytes) else {
+            return;
+        };
+        tracing::info!(%from, "a damaged page was repaired with the records of a peer");
+        self.checkpoint_config.volume.checkpoints.repaired_leaves.add(1);
+        let mut damage = self.checkpoint_config.volume.damage();
+        while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
+            damage.repaired.pop_back();
         }
+        damage.repaired.push_front((leaf, bytes.to_vec()));
+        drop(damage);
+        self.on_leaves_loaded();
     }
 
     /// Whether eviction or a repair is waiting for the checkpoint index, which is built lazily after startup.
@@ -231,9 +232,10 @@ impl Apply {
         if !should_preload || pager.prepare_preload(&self.checkpointer.checkpoint_index) {
             deadline = deadline.min(preload_at);
         }
+        let request_ids = &mut self.request_ids;
         while let Some(read) = pager
-            .next_read(&root, &mut self.request_ids)
-            .or_else(|| should_preload.then(|| pager.next_preload_read(&root, &mut self.request_ids))?)
+            .next_read(&root, request_ids)
+            .or_else(|| should_preload.then(|| pager.next_preload_read(&root, request_ids))?)
         {
             self.notified_order = true;
             self.channels.order.0.send_or_queue(ApplyOut::Store(read));
@@ -282,25 +284,21 @@ impl Apply {
 
     /// Advances the repair of damaged leaves. Returns the time of the next poll.
     fn poll_repair(&mut self) -> Nanos {
-        let (Paging { pager, repairer, parked, .. }, checkpoint_index) =
-            (&mut self.paging, &mut self.checkpointer.checkpoint_index);
+        let Paging { pager, repairer, parked, .. } = &mut self.paging;
+        let checkpoint_index = &mut self.checkpointer.checkpoint_index;
         if repairer.is_idle(checkpoint_index, pager) {
             return Nanos::MAX;
         }
-        let deadline = repairer.turn(self.now, (checkpoint_index, pager), &mut self.machine, |position, request| {
+        let deadline = repairer.turn(self.now, checkpoint_index, pager, &mut self.machine, |offset, request| {
             self.notified_order = true;
-            self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset: position, request });
+            self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset, request });
         });
         self.checkpointer.on_repair_progress();
         let cutoff = Nanos(self.now.0.saturating_sub(self.checkpoint_config.limits.repair_timeout.0));
-        if repairer
-            .corrupt_before(cutoff)
-            .any(|position| pager.has_waiter_for(position) || parked.contains_key(&position))
-        {
-            self.checkpoint_config
-                .reader
-                .iter()
-                .for_each(|reader| reader.restart(&ApplyError::DamagedLeaf.to_string()));
+        if repairer.corrupt_before(cutoff).any(|offset| pager.has_waiter_for(offset) || parked.contains_key(&offset)) {
+            if let Some(reader) = &self.checkpoint_config.reader {
+                reader.restart(&ApplyError::DamagedLeaf.to_string());
+            }
             self.halt(ApplyError::DamagedLeaf);
         }
         deadline
@@ -309,22 +307,20 @@ impl Apply {
     /// Evicts a bounded number of leaves if memory use exceeds the budget. Returns true if it should be called again.
     fn evict(&mut self) -> bool {
         let (limits, evicted_before) = (self.checkpoint_config.limits, self.machine.evicted_count());
-        if limits.excess_bytes() == 0 || self.paging.sweeps_left == 0 || !self.checkpointer.checkpoint_index.has_index()
+        if limits.excess_bytes() == 0
+            || self.paging.remaining_sweeps == 0
+            || !self.checkpointer.checkpoint_index.has_index()
         {
             return false;
         }
         self.touch_awaited_leaves();
-        for _ in 0..(limits.excess_bytes() / EXCESS_PER_NODE)
-            .clamp(*EVICTION_NODES_PER_TURN.start(), *EVICTION_NODES_PER_TURN.end())
-        {
+        for _ in 0..(limits.excess_bytes() / EXCESS_BYTES_PER_NODE).clamp(EVICTION_NODES_MIN, EVICTION_NODES_MAX) {
             // Stop at the end of a sweep, so that one call never visits a leaf twice.
             let is_sweep_done =
                 self.checkpointer.checkpoint_index.evict(&mut self.paging.eviction_cursor, &mut self.machine);
-            self.paging.sweeps_left -= u8::from(is_sweep_done);
-            if is_sweep_done
-                || limits.excess_bytes() == 0
-                || self.machine.evicted_count() - evicted_before >= EVICTIONS_PER_TURN
-            {
+            self.paging.remaining_sweeps -= u8::from(is_sweep_done);
+            let evicted_count = self.machine.evicted_count() - evicted_before;
+            if is_sweep_done || limits.excess_bytes() == 0 || evicted_count >= EVICTIONS_PER_TURN {
                 break;
             }
         }
@@ -332,7 +328,7 @@ impl Apply {
         self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted);
         if evicted > 0 {
             self.paging.resume_eviction();
-        } else if self.paging.sweeps_left == 0
+        } else if self.paging.remaining_sweeps == 0
             && limits.memory_budget > 0
             && !std::mem::replace(&mut self.paging.has_warned, true)
         {
@@ -354,12 +350,7 @@ impl Apply {
             self.machine.request_leaves(&command, prefetch);
         }
         if let Some((reads, index)) = self.reads.current.as_ref().filter(|(reads, index)| *index < reads.items.len()) {
-            self.machine.request_query_leaves(
-                reads.items[*index].realm,
-                reads.items[*index].user,
-                reads.query(*index),
-                prefetch,
-            );
+            request_query_leaves(&self.machine, reads, *index, prefetch);
         }
         prefetch.clear();
     }

@@ -76,19 +76,15 @@ impl Apply {
     /// Freezes the state for each pending backup. A backup includes at least everything up to the commit index known at startup.
     pub(super) fn freeze_for_backups(&mut self) {
         self.pending_backups.retain(ResultSlot::is_awaited);
-        if !self.pending_backups.is_empty()
-            && self.is_between_batches()
-            && self.is_serving()
-            && self.can_serve_local_reads()
+        if self.pending_backups.is_empty()
+            || !(self.is_between_batches() && self.is_serving() && self.can_serve_local_reads())
         {
-            for result_slot in self.pending_backups.drain(..) {
-                let [encoder, sizing_view] = [(); 2].map(|()| self.machine.freeze(self.last_applied.index));
-                result_slot.put(FrozenState {
-                    base: self.last_applied,
-                    encoder,
-                    size_calculator: SizeCalculator::new(sizing_view),
-                });
-            }
+            return;
+        }
+        let base = self.last_applied;
+        for result_slot in self.pending_backups.drain(..) {
+            let [encoder, sizing_encoder] = [(); 2].map(|()| self.machine.freeze(base.index));
+            result_slot.put(FrozenState { base, encoder, size_calculator: SizeCalculator::new(sizing_encoder) });
         }
     }
 
@@ -108,10 +104,10 @@ impl Apply {
     /// Starts loading the checkpoint `root`. The current state is kept if it already includes `base`: in that case the node has
     /// lost only a log slot.
     fn load(&mut self, base: Base, root: Arc<Root>, is_local: bool) {
-        if !self.stateless && base.index <= self.applied {
+        if !self.is_stateless && base.index <= self.applied {
             return self.keep_state(base);
         }
-        if !is_local && !self.stateless && self.checkpointer.is_memory_low() {
+        if !is_local && !self.is_stateless && self.checkpointer.is_memory_low() {
             self.drop_state();
         }
         let (limits, leaf_reader) = (self.checkpoint_config.limits, self.checkpoint_config.leaf_reader(&root));
@@ -131,7 +127,7 @@ impl Apply {
     fn drop_state(&mut self) {
         let mut empty = Machine::new();
         empty.inherit_settings(&self.machine);
-        self.stateless = true;
+        self.is_stateless = true;
         self.transfers.has_dropped_state = true;
         self.set_state(empty, None);
     }
@@ -151,7 +147,7 @@ impl Apply {
         }
     }
 
-    pub(super) fn on_restored_bytes(&mut self, request_id: u64, bytes: &[u8]) {
+    pub(super) fn on_loader_read(&mut self, request_id: u64, bytes: &[u8]) {
         if let Some(loader) = &mut self.loader
             && let (base, Err(error)) = (loader.base, loader.on_read(request_id, bytes))
         {
@@ -160,7 +156,7 @@ impl Apply {
     }
 
     /// Runs one step of loading a checkpoint. Returns true if more work is ready.
-    pub(super) fn step_restore(&mut self) -> bool {
+    pub(super) fn step_load(&mut self) -> bool {
         let Some(loader) = &mut self.loader else { return false };
         let base = loader.base;
         let has_progressed = loader.step().unwrap_or_else(|error| {
@@ -199,14 +195,14 @@ impl Apply {
     fn replace_state(&mut self, base: Base, loaded: LoadedCheckpoint) {
         let LoadedCheckpoint { mut machine, checkpoint_index, root } = loaded;
         tracing::info!(index = %base.index, "the state is loaded from its checkpoint");
-        if !self.stateless && base.index <= self.applied {
+        if !self.is_stateless && base.index <= self.applied {
             return self.keep_state(base);
         }
         machine.inherit_settings(&self.machine);
         self.checkpointer.on_snapshot(base.index);
         self.set_state(machine, Some((checkpoint_index, root)));
         self.loader = None;
-        self.stateless = false;
+        self.is_stateless = false;
         self.transfers.on_state_loaded();
         self.applied = base.index;
         self.last_applied = base;
@@ -222,9 +218,7 @@ impl Apply {
             self.pending_resets.push((edge_id, up_to + 1));
         }
         self.notify_order(ApplyOut::Loaded { base, applied: base.index, is_replaced: true });
-        // Report now: order keeps commands until they are reported as applied, and the next batch may not come soon.
-        let (applied_sequences, size) =
-            (std::mem::take(&mut self.applied_sequences), self.machine.update_size_estimate());
-        self.notify_order(ApplyOut::Applied { index: base.index, applied_sequences, state_size: size });
+        // Report now: the order stage keeps commands until they are reported as applied, and the next batch may come late.
+        self.report_applied();
     }
 }

@@ -21,7 +21,7 @@ const MEMORY_DIVISOR: u64 = 16;
 struct IssuedView {
     view: WeakView,
     realm: u8,
-    /// `Machine::superseded_bytes` when the read view was taken. `None`: the whole state was replaced since.
+    /// `Machine::superseded_bytes` when the read view was taken. It is `None` if the state has since been replaced.
     superseded_bytes: Option<u64>,
 }
 
@@ -54,8 +54,8 @@ impl IssuedViews {
 
 impl Apply {
     pub(super) fn revoke_views(&mut self) {
-        let (IssuedViews { views, next_check_at }, limits) =
-            (&mut self.reads.issued_views, &self.checkpoint_config.limits);
+        let IssuedViews { views, next_check_at } = &mut self.reads.issued_views;
+        let limits = &self.checkpoint_config.limits;
         if views.is_empty() || self.now < *next_check_at {
             return;
         }
@@ -67,19 +67,15 @@ impl Apply {
             return;
         }
         let is_old = |entry: &&IssuedView| {
-            entry
-                .superseded_bytes
-                .is_none_or(|baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline) > bytes_max)
+            let growth = |baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline);
+            entry.superseded_bytes.is_none_or(|baseline| growth(baseline) > bytes_max)
         };
         let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
         if !old_views.is_empty() {
             let revoked = Arc::new(RevokedViews::new(old_views));
             // Skip edges whose channel is nearly full. The next check sends them the revoked views.
-            for (edge, _) in
-                self.channels.edges.iter_mut().filter(|(edge, _)| edge.free_slots() > super::RESERVED_SLOTS)
-            {
-                edge.send(EdgeOut::Revoked(revoked.clone()));
-            }
+            let edges = self.channels.edges.iter_mut().filter(|(tx, _)| tx.free_slots() > super::RESERVED_SLOTS);
+            edges.for_each(|(tx, _)| tx.send(EdgeOut::Revoked(revoked.clone())));
         }
     }
 }

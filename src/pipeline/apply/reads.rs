@@ -23,10 +23,8 @@ pub(super) const MESSAGE_BYTES: usize = 256 << 10;
 const RESPONSE_RESERVE_MAX: usize = 16 << 10;
 
 /// The apply stage's state for reads in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ReadState {
-    /// The number of records that reads may visit per turn.
-    pub records_per_turn: usize,
     budget: QueryBudget,
     /// Indexed by edge id.
     abandoned: Vec<Arc<AbandonedReads>>,
@@ -45,23 +43,6 @@ pub(super) struct ReadState {
     pub apply_limit: Index,
 }
 
-impl Default for ReadState {
-    fn default() -> ReadState {
-        ReadState {
-            records_per_turn: READ_RECORDS_PER_TURN,
-            budget: QueryBudget::default(),
-            abandoned: Vec::new(),
-            issued_views: IssuedViews::default(),
-            current: None,
-            responses: ReadResponses::default(),
-            average_response_bytes: 0,
-            pending_messages: Vec::new(),
-            min_read_index: Index(0),
-            apply_limit: Index(0),
-        }
-    }
-}
-
 impl Apply {
     /// Delays local reads until `index` is applied.
     pub fn set_min_read_index(&mut self, index: Index) {
@@ -75,7 +56,7 @@ impl Apply {
 
     /// Reports to the doors which access control is in use.
     pub(super) fn publish_auth_state(&self) {
-        if self.stateless || !self.can_serve_local_reads() {
+        if self.is_stateless || !self.can_serve_local_reads() {
             self.cluster_view.live.assume_authentication();
         } else {
             self.cluster_view.live.publish_access_control(&self.machine);
@@ -89,20 +70,20 @@ impl Apply {
 
     /// Sets the number of records that reads may visit per turn.
     pub fn set_read_budget(&mut self, records_per_turn: usize) {
-        self.reads.records_per_turn = records_per_turn;
+        self.read_records_per_turn = records_per_turn;
     }
 
-    /// All work that this stage has counted, in the unit of `quorate_base::work`.
+    /// The total work that this stage has done, in the unit of `quorate_base::work`.
     pub fn total_work(&self) -> usize {
         self.work
     }
 
     pub(super) fn account_read_work(&mut self) {
-        self.work += self.reads.records_per_turn.saturating_sub(self.reads.budget.visits) * work::RECORD_COST;
+        self.work += self.read_records_per_turn.saturating_sub(self.reads.budget.visits) * work::RECORD_COST;
     }
 
     pub(super) fn begin_reads(&mut self) {
-        self.reads.budget.visits = self.reads.records_per_turn;
+        self.reads.budget.visits = self.read_records_per_turn;
     }
 
     /// Serves the local reads that arrived before the next batch and do not wait for a write. Returns false if some remain.
@@ -187,7 +168,7 @@ impl Apply {
 
     /// Starts serving `reads`. Returns false if some of them must wait for a later turn.
     fn serve_reads(&mut self, reads: Reads) -> bool {
-        assert!(self.reads.current.is_none(), "reads overtake others");
+        assert!(self.reads.current.is_none(), "reads would be served out of order");
         if reads.items.is_empty() {
             return true;
         }
@@ -234,7 +215,7 @@ impl Apply {
             let (item, query) = (reads.items[index], reads.query(index));
             // A read counts as long if it began in an earlier turn. It gets this turn's whole budget.
             let is_long = self.reads.budget.resume.is_some();
-            let ReadResponses { items, bytes, kv_views: views, tree_views, catalog, .. } = &mut self.reads.responses;
+            let ReadResponses { items, bytes, kv_views, tree_views, catalog, .. } = &mut self.reads.responses;
             let abandoned = self.reads.abandoned.get(usize::from(reads.edge_id));
             let mut visited = 0;
             let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visited);
@@ -248,16 +229,13 @@ impl Apply {
                 self.reads.budget.spend(1, query.len());
             } else if let Some(view) = self.machine.kv_view(item.realm, query) {
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
-                views.push((item.tag, view));
+                kv_views.push((item.tag, view));
             } else if item.realm == RealmId::Catalog as u8 {
-                self.reads.issued_views.add(
-                    &self.machine,
-                    item.realm,
-                    catalog.insert(self.machine.catalog_view(query)),
-                );
+                let view = catalog.insert(self.machine.catalog_view(query));
+                self.reads.issued_views.add(&self.machine, item.realm, view);
                 self.reads.budget.spend(1, 0);
             } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes) == Progress::Pending {
-                let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.reads.records_per_turn));
+                let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.read_records_per_turn));
                 let Some(view) = view.flatten() else { continue }; // The read budget is spent, so the loop ends.
                 bytes.truncate(self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start));
                 bytes.extend_from_slice(query);
@@ -307,7 +285,7 @@ impl Apply {
         }
     }
 
-    /// Prefetches what the next few reads need.
+    /// Prefetches the records of the next few reads into the CPU cache.
     fn prefetch_reads(&mut self, reads: &Reads, index: usize) {
         let group = &reads.items[index..reads.items.len().min(index + PREFETCH_KEYS_MAX)];
         if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {

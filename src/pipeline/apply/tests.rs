@@ -2,6 +2,7 @@
 
 use quorate_base::{Chain, ClusterId, Epoch};
 use quorate_journal::BatchBuilder;
+use quorate_journal::pages::Root;
 use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
 use quorate_realms::tree::acl::{self, AuthIdSet};
 use quorate_realms::tree::jute::Write as _;
@@ -9,8 +10,6 @@ use quorate_realms::tree::ops::{kind, op};
 use quorate_realms::tree::read::Query;
 use quorate_realms::{Progress, QueryBudget, core};
 use quorate_state::RealmId;
-
-use quorate_journal::pages::Root;
 
 use super::*;
 use crate::channel::channel;
@@ -25,8 +24,9 @@ struct Harness {
     next_sequence: u64,
 }
 
-fn origin() -> Origin {
-    Origin::new(NodeId(1), 0, BootCount(1))
+/// The envelope of a command from the only edge of node 1.
+fn envelope(realm: RealmId, kind: u8) -> Envelope {
+    Envelope { realm: realm as u8, kind, origin: Origin::new(NodeId(1), 0, BootCount(1)), ..Envelope::default() }
 }
 
 fn seconds(count: u64) -> Nanos {
@@ -56,16 +56,37 @@ impl Harness {
 
     /// Commits one batch of tree commands, each given as (kind, session, payload).
     fn commit(&mut self, ticks: Nanos, commands: &[(u8, u64, Vec<u8>)]) {
-        let mut bytes = Vec::new();
-        for &(kind, session, ref payload) in commands {
-            let (realm, sequence) = (RealmId::Tree as u8, self.next_sequence);
-            let origin = origin();
-            Envelope { realm, kind, session, origin, sequence, ..Envelope::default() }.write(payload, &mut bytes);
-            self.next_sequence += 1;
-        }
         let mut builder = BatchBuilder::default();
-        builder.push(&bytes, commands.len() as u32);
+        for &(kind, session, ref payload) in commands {
+            self.push(&mut builder, Envelope { session, ..envelope(RealmId::Tree, kind) }, payload);
+        }
         self.seal(1, builder, 0, ticks);
+    }
+
+    /// Adds a command with the next sequence number to a batch.
+    fn push(&mut self, builder: &mut BatchBuilder, envelope: Envelope, payload: &[u8]) {
+        let mut bytes = Vec::new();
+        Envelope { sequence: self.next_sequence, ..envelope }.write(payload, &mut bytes);
+        builder.push(&bytes, 1);
+        self.next_sequence += 1;
+    }
+
+    /// Runs turns until all committed batches are applied. Returns the number of turns.
+    fn apply_all(&mut self) -> usize {
+        let mut turns = 0;
+        while self.apply.applied() < self.last_index {
+            self.apply.turn(Nanos(0));
+            turns += 1;
+        }
+        turns
+    }
+
+    fn take_order_messages(&mut self) -> Vec<ApplyOut> {
+        std::iter::from_fn(|| self.order.1.try_recv()).collect()
+    }
+
+    fn session_deadlines(&self) -> Vec<(u64, u64)> {
+        self.apply.machine().tree().session_deadlines().collect()
     }
 
     /// Commits one batch that writes these keys in the kv realm.
@@ -73,12 +94,7 @@ impl Harness {
         let mut builder = BatchBuilder::default();
         for key in keys {
             let put = Put { key: key.to_be_bytes().to_vec(), value: vec![7; 100], ..Put::default() };
-            let (realm, kind, sequence) = (RealmId::Kv as u8, WRITE, self.next_sequence);
-            let envelope = Envelope { realm, kind, origin: origin(), sequence, ..Envelope::default() };
-            let mut bytes = Vec::new();
-            envelope.write(&Write { ops: vec![Op::Put(put)] }.encode(), &mut bytes);
-            builder.push(&bytes, 1);
-            self.next_sequence += 1;
+            self.push(&mut builder, envelope(RealmId::Kv, WRITE), &Write { ops: vec![Op::Put(put)] }.encode());
         }
         self.seal(1, builder, 0, Nanos(0));
     }
@@ -97,19 +113,11 @@ impl Harness {
 
     fn open_session(&mut self, ticks: Nanos) -> u64 {
         // Apply the command to a scratch state machine to learn the session id.
-        let mut scratch_machine = Machine::new();
-        let envelope = Envelope {
-            realm: RealmId::Tree as u8,
-            kind: kind::OPEN_SESSION,
-            origin: origin(),
-            sequence: self.next_sequence,
-            ..Envelope::default()
-        };
+        let envelope = Envelope { sequence: self.next_sequence, ..envelope(RealmId::Tree, kind::OPEN_SESSION) };
         let payload = 10_000i32.to_be_bytes();
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
-        let outcome =
-            scratch_machine.apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects).unwrap();
+        let outcome = Machine::new().apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects).unwrap();
         assert_eq!(outcome, ApplyResult::Done);
         self.commit(ticks, &[(kind::OPEN_SESSION, 0, payload.to_vec())]);
         u64::from_be_bytes(effects.reply[12..20].try_into().unwrap())
@@ -117,21 +125,9 @@ impl Harness {
 
     /// Sends one read of /x for each element of `after`, which is the sequence number of the write that the read waits for.
     fn read(&mut self, after: &[u64]) {
-        let mut reads = Reads::default();
-        let mut record = Vec::new();
-        record.put_bytes(b"/x");
-        record.put_bool(false);
-        for &after in after {
-            let ids = AuthIdSet::default();
-            Query { session: 1, ids: ids.bytes(), opcode: op::GET_DATA, record: &record }.write(&mut reads.queries);
-            let end = reads.queries.len() as u32;
-            reads.items.push(ReadItem {
-                tag: after,
-                realm: RealmId::Tree as u8,
-                end,
-                after_sequence: after,
-                ..ReadItem::default()
-            });
+        let (mut reads, query) = (Reads::default(), query(op::GET_DATA, false));
+        for &after_sequence in after {
+            reads.push(ReadItem { tag: after_sequence, after_sequence, ..tree_read() }, &query);
         }
         self.edge.0.send(reads);
     }
@@ -160,25 +156,36 @@ impl Harness {
     }
 }
 
-fn with_ids(record: Vec<u8>) -> Vec<u8> {
-    [AuthIdSet::default().bytes(), &record].concat()
+fn tree_read() -> ReadItem {
+    ReadItem { realm: RealmId::Tree as u8, ..ReadItem::default() }
 }
 
-fn create(data: &[u8]) -> Vec<u8> {
-    let mut record = Vec::new();
+/// Encodes a query of /x.
+fn query(opcode: i32, sets_watch: bool) -> Vec<u8> {
+    let (mut record, mut query) = (Vec::new(), Vec::new());
     record.put_bytes(b"/x");
-    record.put_bytes(data);
-    record.extend_from_slice(acl::OPEN);
-    record.put_i32(0);
-    with_ids(record)
+    record.put_bool(sets_watch);
+    Query { session: 1, ids: AuthIdSet::default().bytes(), opcode, record: &record }.write(&mut query);
+    query
 }
 
-fn set(data: &[u8]) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(b"/x");
-    record.put_bytes(data);
-    record.put_i32(-1);
-    with_ids(record)
+/// The command that creates the znode at `path`, in the form that `Harness::commit` takes.
+fn create(session: u64, path: &str, data: &[u8]) -> (u8, u64, Vec<u8>) {
+    let mut payload = AuthIdSet::default().bytes().to_vec();
+    payload.put_bytes(path.as_bytes());
+    payload.put_bytes(data);
+    payload.extend_from_slice(acl::OPEN);
+    payload.put_i32(0);
+    (op::CREATE as u8, session, payload)
+}
+
+/// The command that sets the data of /x.
+fn set(session: u64, data: &[u8]) -> (u8, u64, Vec<u8>) {
+    let mut payload = AuthIdSet::default().bytes().to_vec();
+    payload.put_bytes(b"/x");
+    payload.put_bytes(data);
+    payload.put_i32(-1);
+    (op::SET_DATA as u8, session, payload)
 }
 
 #[test]
@@ -189,11 +196,7 @@ fn reads_are_answered_between_the_writes_of_a_batch() {
     assert_eq!(harness.take_edge_messages(), ["write 1"]);
     // The edge sends reads first, so they are in the channel before the writes commit.
     harness.read(&[0, 2, 3, 4]);
-    let (create_op, set_op) = (op::CREATE as u8, op::SET_DATA as u8);
-    harness.commit(
-        seconds(1),
-        &[(create_op, session, create(b"a")), (set_op, session, set(b"b")), (set_op, session, set(b"c"))],
-    );
+    harness.commit(seconds(1), &[create(session, "/x", b"a"), set(session, b"b"), set(session, b"c")]);
     harness.read(&[0, 4]);
     harness.apply.turn(Nanos(0));
     let expected = [
@@ -218,34 +221,29 @@ fn local_reads_wait_for_the_known_commit_index() {
     harness.read(&[0]);
     harness.apply.turn(Nanos(0));
     let session = harness.open_session(seconds(1));
-    harness.commit(seconds(1), &[(op::CREATE as u8, session, create(b"a"))]);
+    harness.commit(seconds(1), &[create(session, "/x", b"a")]);
     harness.apply.turn(Nanos(0));
     assert_eq!(harness.take_edge_messages(), ["write 1", "write 2"], "two of three batches");
-    let set_op = op::SET_DATA as u8;
-    harness.commit(seconds(1), &[(set_op, session, set(b"b"))]);
-    harness.commit(seconds(1), &[(set_op, session, set(b"c"))]);
+    harness.commit(seconds(1), &[set(session, b"b")]);
+    harness.commit(seconds(1), &[set(session, b"c")]);
     assert!(harness.apply.turn(Nanos(0)).has_more_work, "the read can be answered now");
     harness.apply.turn(Nanos(0));
-    assert_eq!(
-        harness.take_edge_messages(),
-        ["write 3", "read after 0: b", "write 4"],
-        "and shows nothing that came later"
-    );
+    assert_eq!(harness.take_edge_messages(), ["write 3", "read after 0: b", "write 4"], "it sees no later write");
 }
 
 #[test]
 fn batch_pauses_when_the_edge_channel_is_full() {
     let mut harness = Harness::new();
     let session = harness.open_session(seconds(1));
-    let mut commands = vec![(op::CREATE as u8, session, create(b"a"))];
-    commands.extend((0..100).map(|_| (op::SET_DATA as u8, session, set(b"b"))));
+    let mut commands = vec![create(session, "/x", b"a")];
+    commands.extend((0..100).map(|_| set(session, b"b")));
     harness.commit(seconds(1), &commands);
     let after: Vec<u64> = (2..=102).collect();
     harness.read(&after);
     let mut messages = Vec::new();
     for turn in 0..10 {
         let deadline = harness.apply.turn(Nanos(0)).deadline;
-        assert!(turn > 0 || deadline < Nanos::from_millis(1), "free room rings no bell");
+        assert!(turn > 0 || deadline < Nanos::from_millis(1), "the stage must poll a full channel");
         messages.extend(harness.take_edge_messages());
     }
     assert_eq!(harness.apply.turn(Nanos(0)).deadline, Nanos::MAX);
@@ -254,32 +252,26 @@ fn batch_pauses_when_the_edge_channel_is_full() {
     assert_eq!(messages, expected);
 }
 
-/// A follower may apply the opening of a session before the leader does. The leader must then defer a touch (keep-alive) for that
+/// A follower may apply the opening of a session before the leader does. The leader must then defer a keep-alive for that
 /// session.
 #[test]
-fn touches_of_sessions_that_are_not_applied_yet_wait() {
+fn keep_alives_wait_until_their_session_is_applied() {
     let mut harness = Harness::new();
     let from = NodeId(2);
     harness.become_leader();
     let session = harness.open_session(seconds(1));
     harness.order.0.send(clock(5));
-    let touch = |session, time| ApplyIn::KeepAlives { from, time, ids: vec![(RealmId::Tree as u8, session)] };
-    harness.order.0.send(touch(session, seconds(5)));
+    let keep_alive = |session, time| ApplyIn::KeepAlives { from, time, ids: vec![(RealmId::Tree as u8, session)] };
+    harness.order.0.send(keep_alive(session, seconds(5)));
     let unknown_sessions = |harness: &mut Harness| {
-        let mut unknown_sessions = Vec::new();
-        while let Some(message) = harness.order.1.try_recv() {
-            if let ApplyOut::Expired { to, ids } = message {
-                unknown_sessions.push((to, ids));
-            }
-        }
-        unknown_sessions
+        let expired = |message| if let ApplyOut::Expired { to, ids } = message { Some((to, ids)) } else { None };
+        harness.take_order_messages().into_iter().filter_map(expired).collect::<Vec<_>>()
     };
     harness.apply.turn(Nanos(0));
     assert_eq!(unknown_sessions(&mut harness), []);
-    let deadlines: Vec<_> = harness.apply.machine().tree().session_deadlines().collect();
-    assert_eq!(deadlines, [(session, 15_000)], "it counts from the touch on");
+    assert_eq!(harness.session_deadlines(), [(session, 15_000)], "the timeout restarts at the keep-alive");
     // Once all batches are applied, an unknown session is reported as expired.
-    harness.order.0.send(touch(session + 1, seconds(5)));
+    harness.order.0.send(keep_alive(session + 1, seconds(5)));
     harness.apply.turn(Nanos(0));
     assert_eq!(unknown_sessions(&mut harness), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
 }
@@ -290,7 +282,6 @@ fn touches_of_sessions_that_are_not_applied_yet_wait() {
 #[test]
 fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     let mut harness = Harness::new();
-    let deadlines = |harness: &Harness| harness.apply.machine().tree().session_deadlines().collect::<Vec<_>>();
     harness.order.0.send(ApplyIn::Leading(Some(Epoch(2))));
     harness.order.0.send(clock(100));
     let session = harness.open_session(seconds(1));
@@ -298,24 +289,21 @@ fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     harness.apply.turn(Nanos(0));
     harness.seal(2, BatchBuilder::default(), flag::EPOCH_START, seconds(100));
     harness.apply.turn(Nanos(0));
-    assert_eq!(deadlines(&harness), [(session, 110_000)]);
+    assert_eq!(harness.session_deadlines(), [(session, 110_000)]);
     harness.order.0.send(clock(500));
     harness.order.0.send(ApplyIn::Leading(None));
     harness.order.0.send(ApplyIn::Leading(Some(Epoch(4))));
     harness.seal(4, BatchBuilder::default(), flag::EPOCH_START, seconds(101));
     harness.apply.turn(Nanos(0));
-    assert_eq!(deadlines(&harness), [(session, 111_000)]);
-    let mut expiry_count = 0;
-    while let Some(message) = harness.order.1.try_recv() {
-        expiry_count += usize::from(matches!(message, ApplyOut::TimerCommands { .. }));
-    }
-    assert_eq!(expiry_count, 0, "no session was due to expire");
+    assert_eq!(harness.session_deadlines(), [(session, 111_000)]);
+    let is_expiry = |message: &ApplyOut| matches!(message, ApplyOut::TimerCommands { .. });
+    assert!(!harness.take_order_messages().iter().any(is_expiry), "no session was due to expire");
 }
 
 /// Regression: a keep-alive was timed from the last clock reading, which is taken every 10 ms. Sessions expired up to 10 ms
 /// early.
 #[test]
-fn session_timeout_restarts_when_a_touch_arrives() {
+fn session_timeout_restarts_when_a_keep_alive_arrives() {
     let mut harness = Harness::new();
     harness.become_leader();
     let session = harness.open_session(seconds(1));
@@ -323,8 +311,7 @@ fn session_timeout_restarts_when_a_touch_arrives() {
     let ids = vec![(RealmId::Tree as u8, session)];
     harness.order.0.send(ApplyIn::KeepAlives { from: NodeId(1), time: Nanos(5_009_000_000), ids });
     harness.apply.turn(Nanos(0));
-    let deadlines: Vec<_> = harness.apply.machine().tree().session_deadlines().collect();
-    assert_eq!(deadlines, [(session, 15_009)]);
+    assert_eq!(harness.session_deadlines(), [(session, 15_009)]);
 }
 
 /// Regression: order runs before apply in a round, so apply's next snapshot read stayed in the channel until a heartbeat woke the
@@ -353,23 +340,13 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
             (RealmId::Kv, WRITE, 1, Write { ops: ops.collect() }.encode()),
         ];
         for (realm, kind, session, payload) in commands {
-            let (origin, sequence, request) = (origin(), harness.next_sequence, session);
-            let envelope =
-                Envelope { realm: realm as u8, kind, session, request, origin, sequence, ..Envelope::default() };
-            let (mut bytes, mut builder) = (Vec::new(), BatchBuilder::default());
-            envelope.write(&payload, &mut bytes);
-            builder.push(&bytes, 1);
-            harness.next_sequence += 1;
+            let mut builder = BatchBuilder::default();
+            harness.push(&mut builder, Envelope { session, request: session, ..envelope(realm, kind) }, &payload);
             harness.seal(1, builder, 0, Nanos(0));
         }
-        let mut turns = 0;
-        while harness.apply.applied() < harness.last_index {
-            harness.apply.turn(Nanos(0));
-            turns += 1;
-        }
-        assert!(turns > 1, "or it proves nothing");
+        assert!(harness.apply_all() > 1, "the command must take several turns");
         assert_eq!(harness.apply.machine().kv().revision(), 601);
-        harness.apply.digest().expect("no batch is half-way in")
+        harness.apply.digest().expect("no batch is partly applied")
     });
     assert_eq!(digests[0], digests[1]);
 }
@@ -379,12 +356,10 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
 fn first_command_after_boot_triggers_a_digest_check() {
     let mut harness = Harness::for_node(NodeId(2));
     (0..3).for_each(|key| harness.put(key..=key));
-    while harness.apply.applied() < harness.last_index {
-        harness.apply.turn(Nanos(0));
-    }
-    let order_rx = std::iter::from_fn(|| harness.order.1.try_recv());
+    harness.apply_all();
+    let messages = harness.take_order_messages().into_iter();
     let digest_indexes =
-        order_rx.filter_map(|out| if let ApplyOut::Digest { index, .. } = out { Some(index) } else { None });
+        messages.filter_map(|out| if let ApplyOut::Digest { index, .. } = out { Some(index) } else { None });
     assert_eq!(digest_indexes.collect::<Vec<_>>(), [Index(1)]);
 }
 
@@ -394,44 +369,24 @@ fn no_write_waits_for_a_long_listing() {
     let mut harness = Harness::new();
     harness.apply.set_read_budget(10);
     let session = harness.open_session(seconds(1));
-    let create = |path: &str| {
-        let mut record = Vec::new();
-        record.put_bytes(path.as_bytes());
-        record.put_bytes(b"");
-        record.extend_from_slice(acl::OPEN);
-        record.put_i32(0);
-        (op::CREATE as u8, session, with_ids(record))
-    };
-    let apply_all = |harness: &mut Harness| {
-        let mut turns = 0;
-        while harness.apply.applied() < harness.last_index {
-            harness.apply.turn(Nanos(0));
-            turns += 1;
-        }
-        turns
-    };
+    let create = |path: &str| create(session, path, b"");
     let mut commands = vec![create("/x")];
     commands.extend((0..200).map(|n| create(&format!("/x/{n:03}"))));
     harness.commit(seconds(1), &commands);
-    apply_all(&mut harness);
+    harness.apply_all();
     harness.take_edge_messages();
 
-    let (mut reads, mut record) = (Reads::default(), Vec::new());
-    record.put_bytes(b"/x");
-    record.put_bool(true);
-    Query { session: 1, ids: AuthIdSet::default().bytes(), opcode: op::GET_CHILDREN, record: &record }
-        .write(&mut reads.queries);
-    let end = reads.queries.len() as u32;
-    reads.items.push(ReadItem { tag: 5, realm: RealmId::Tree as u8, end, after_sequence: 0, ..ReadItem::default() });
-    let mut held = Vec::new();
+    let mut edge_messages = Vec::new();
     for index in 0..100 {
-        harness.edge.0.send(Reads { edge_id: 0, items: reads.items.clone(), queries: reads.queries.clone() });
+        let mut reads = Reads::default();
+        reads.push(tree_read(), &query(op::GET_CHILDREN, true));
+        harness.edge.0.send(reads);
         harness.commit(seconds(1), &[create(&format!("/x/more{index}"))]);
-        assert!(apply_all(&mut harness) <= 3, "with {index} pictures");
-        held.extend(std::iter::from_fn(|| harness.edge.1.try_recv()));
-        while harness.order.1.try_recv().is_some() {}
+        assert!(harness.apply_all() <= 3, "with {index} read views");
+        edge_messages.extend(std::iter::from_fn(|| harness.edge.1.try_recv()));
+        harness.take_order_messages();
     }
-    let EdgeOut::ReadResponses(responses) = &held[0] else { panic!("the read came first") };
+    let EdgeOut::ReadResponses(responses) = &edge_messages[0] else { panic!("the read came first") };
     let (cursor, reply) = (&mut QueryBudget::default(), &mut Vec::new());
     let mut turns = 1;
     while responses.tree_views[0].1.read_step(&responses.bytes, cursor, reply) == Progress::Pending {
@@ -471,10 +426,7 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
     let mut harness = Harness::new();
     let [old, new] = [(); 2].map(|()| {
         harness.put(0..800);
-        harness.apply.turn(Nanos(0));
-        while harness.apply.applied() < harness.last_index {
-            harness.apply.turn(Nanos(0));
-        }
+        harness.apply_all();
         harness.take_edge_messages();
         let items = vec![ReadItem { realm: RealmId::Kv as u8, end: 1, ..ReadItem::default() }];
         harness.edge.0.send(Reads { edge_id: 0, items, queries: vec![quorate_realms::kv::ops::READ_VIEW] });

@@ -30,7 +30,7 @@ pub(super) struct Transfers {
     receiver: Option<CheckpointReceiver>,
     /// Set after a delta fails, so that the next attempt requests the full state.
     pub needs_full_state: bool,
-    /// The local state was dropped to free memory for the received state.
+    /// Whether the local state was dropped to free memory for the received state.
     pub has_dropped_state: bool,
 }
 
@@ -89,15 +89,15 @@ impl Apply {
     ) {
         let mut senders = std::mem::take(&mut self.transfers.senders);
         senders.retain_mut(|sender| {
-            action(self, sender)
-                .inspect_err(|error| sender.span.in_scope(|| self.on_send_error(sender.root(), error)))
-                .is_ok()
+            let Err(error) = action(self, sender) else { return true };
+            sender.span.in_scope(|| self.on_send_error(&sender.reads.root, &error));
+            false
         });
         self.transfers.senders = senders;
     }
 
-    pub(super) fn on_transfer_bytes(&mut self, request_id: u64, bytes: &[u8]) {
-        self.for_each_sender(|_, sender| sender.on_read(request_id, bytes));
+    pub(super) fn on_transfer_read(&mut self, request_id: u64, bytes: &[u8]) {
+        self.for_each_sender(|_, sender| sender.reads.on_read(&mut sender.delta, request_id, bytes));
         if let Some(Err(error)) = self.transfers.receiver.as_mut().map(|receiver| receiver.on_read(request_id, bytes)) {
             self.on_receive_error(&error);
         }
@@ -117,11 +117,8 @@ impl Apply {
     fn on_receive_error(&mut self, error: &CorruptionError) {
         let _span = self.transfers.receiver.as_ref().map(|receiver| receiver.span.clone().entered());
         tracing::error!("a peer's checkpoint cannot be received: {error}; requesting the whole state");
-        self.checkpoint_config
-            .volume
-            .checkpoints
-            .failed_deltas
-            .add(matches!(error, CorruptionError::Malformed(_)).into());
+        let is_malformed = matches!(error, CorruptionError::Malformed(_));
+        self.checkpoint_config.volume.checkpoints.failed_deltas.add(is_malformed.into());
         self.transfers.receiver = None;
         self.transfers.needs_full_state = true;
         self.report_receive_event(ReceiveEvent::Failed);
@@ -131,26 +128,17 @@ impl Apply {
         if let Some(event) = self.checkpointer.abandon(self.now) {
             self.notify_order(event);
         }
-        let parent = self
-            .checkpointer
-            .root
-            .clone()
-            .filter(|local| local.index <= base.index && !self.transfers.needs_full_state);
-        let (since, empty_index) = (
-            parent.as_ref().map_or(Index(0), |local| local.index),
-            CheckpointIndex::new(self.checkpoint_config.extent_bytes),
-        );
+        let can_build_on = |local: &Arc<Root>| local.index <= base.index && !self.transfers.needs_full_state;
+        let parent = self.checkpointer.root.clone().filter(can_build_on);
+        let since = parent.as_ref().map_or(Index(0), |local| local.index);
+        let empty_index = CheckpointIndex::new(self.checkpoint_config.extent_bytes);
         let checkpoint_index = if parent.is_some() { &self.checkpointer.checkpoint_index } else { &empty_index };
         let receiver = CheckpointReceiver::new(self.now, base, checkpoint_index, parent.clone());
         tracing::info!(parent: &receiver.span, %since, "receiving the changes of the state from a peer");
         self.transfers.receiver = Some(receiver);
         let index = base.index;
-        self.report_receive_event(ReceiveEvent::Store(StoreIn::CheckpointBegin {
-            index,
-            total_bytes: 0,
-            log_allowance_bytes: None,
-            parent,
-        }));
+        let begin = StoreIn::CheckpointBegin { index, total_bytes: 0, log_allowance_bytes: None, parent };
+        self.report_receive_event(ReceiveEvent::Store(begin));
         self.report_receive_event(ReceiveEvent::Store(StoreIn::Unthrottle { index: Some(index) }));
         self.report_receive_event(ReceiveEvent::NeedsChangesSince(since));
     }
@@ -160,15 +148,18 @@ impl Apply {
         let (now, mut deadline) = (self.now, Nanos::MAX);
         self.transfers.senders.retain(|sender| now < sender.last_request_at.plus(IDLE_TIMEOUT));
         self.for_each_sender(|apply, sender| {
-            sender.step()?;
-            while let Some(read) = sender.next_read(&mut apply.request_ids) {
+            if sender.delta.has_work() {
+                sender.delta.step()?;
+            }
+            while let Some(read) = sender.reads.next_read(&mut sender.delta, &mut apply.request_ids) {
                 apply.notify_order(ApplyOut::Store(read));
             }
-            while let Some((part, bytes)) = sender.next_part() {
+            while let Some((part, bytes)) = sender.delta.next_part() {
                 apply.checkpoint_config.volume.checkpoints.sent_bytes.add(bytes.len() as u64);
-                apply.notify_order(ApplyOut::DeltaPart { to: sender.to, index: sender.root().index, part, bytes });
+                apply.notify_order(ApplyOut::DeltaPart { to: sender.to, index: sender.reads.root.index, part, bytes });
             }
-            deadline = deadline.min(if sender.has_work() { now } else { sender.last_request_at.plus(IDLE_TIMEOUT) });
+            let timeout_at = sender.last_request_at.plus(IDLE_TIMEOUT);
+            deadline = deadline.min(if sender.delta.has_work() { now } else { timeout_at });
             Ok(())
         });
         if let Some(base) = self.transfers.pending_base.take_if(|_| self.loader.is_none()) {

@@ -9,12 +9,10 @@ use quorate_realms::machine::Machine;
 use quorate_state::checkpoint::{CheckpointIndex, CheckpointWriter, WriteStep};
 use tracing::Span;
 
-use super::{CheckpointConfig, Pager};
+use super::{CheckpointConfig, EXTENTS_IN_FLIGHT_MAX, Pager};
 use crate::message::ApplyOut;
 use crate::volume::CheckpointCounters;
 
-/// The maximum number of extents that have been sent to the store stage but are not yet durable.
-const EXTENTS_IN_FLIGHT_MAX: usize = 16;
 /// Records of at least this average size mostly have their own leaf, so a checkpoint rewrites little unchanged data.
 const LARGE_RECORD_BYTES: u64 = 700;
 /// The disk bandwidth that checkpoints may always use.
@@ -23,6 +21,7 @@ const BASELINE_BYTES_PER_SEC: u64 = 16 << 20;
 const SAMPLES_PER_ALLOWANCE: u64 = 64;
 const STEPS_PER_TURN_MAX: u64 = 6;
 
+#[derive(Default)]
 pub struct Checkpointer {
     config: CheckpointConfig,
     /// The index structure of the newest checkpoint, on which the in-memory state builds.
@@ -60,6 +59,7 @@ struct ActiveCheckpoint {
     is_unthrottled: bool,
     /// The writer is waiting for leaves that it has to relocate.
     awaits_leaves: bool,
+    /// The number of extents that are not yet durable.
     in_flight: usize,
     phase: Phase,
     span: Span,
@@ -77,23 +77,8 @@ enum Phase {
 
 impl Checkpointer {
     pub fn new(config: &CheckpointConfig) -> Checkpointer {
-        Checkpointer {
-            config: config.clone(),
-            root: None,
-            is_memory_low: false,
-            dirty_bytes: 0,
-            checkpoint_index: CheckpointIndex::new(config.extent_bytes),
-            active: None,
-            newest_index: Index(0),
-            newest_started_at: Nanos(0),
-            log_bytes: 0,
-            log_bytes_at_sample: 0,
-            log_bytes_at_merge: 0,
-            is_requested: false,
-            is_frequent: false,
-            not_before: Nanos(0),
-            has_failed: false,
-        }
+        let checkpoint_index = CheckpointIndex::new(config.extent_bytes);
+        Checkpointer { config: config.clone(), checkpoint_index, ..Checkpointer::default() }
     }
 
     fn counters(&self) -> &CheckpointCounters {
@@ -115,13 +100,18 @@ impl Checkpointer {
         let (checkpoint_index, root) = checkpoint.unzip();
         self.checkpoint_index = checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes));
         self.root = root;
+        self.begin_interval(now);
+        let abandoned = self.active.take().map(|active| active.base.index);
+        self.publish_metrics();
+        abandoned
+    }
+
+    /// Restarts the measurement of the time and the log bytes since the newest checkpoint.
+    fn begin_interval(&mut self, now: Nanos) {
         self.newest_started_at = now;
         self.log_bytes = 0;
         self.log_bytes_at_sample = 0;
         self.log_bytes_at_merge = 0;
-        let abandoned = self.active.take().map(|active| active.base.index);
-        self.publish_metrics();
-        abandoned
     }
 
     /// Requests a checkpoint, unless one with an index greater than `above` has already begun.
@@ -180,10 +170,8 @@ impl Checkpointer {
     pub fn on_batch(&mut self, now: Nanos, length: u64, machine: &Machine) {
         self.log_bytes += length;
         self.config.volume.log_bytes.add(length);
-        if self.is_memory_low
-            || self.log_bytes - self.log_bytes_at_sample
-                >= self.config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
-        {
+        let sample_bytes = self.config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE;
+        if self.is_memory_low || self.log_bytes - self.log_bytes_at_sample >= sample_bytes {
             self.log_bytes_at_sample = self.log_bytes;
             self.is_frequent = self.is_worthwhile(now, machine) || self.has_memory_pressure();
         }
@@ -224,31 +212,27 @@ impl Checkpointer {
 
     /// Begins a checkpoint. `base` identifies the last batch that `machine` has applied.
     pub fn begin(&mut self, now: Nanos, base: Base, machine: &mut Machine) {
+        assert!(base.index > self.newest_index, "checkpoint {} is not newer than the last one", base.index);
         // The disk budget gives the page files 20/7 times the maximum state size, and this checkpoint may use 9/7. The rest is
         // reserved for receiving a peer's state or rewriting the whole state.
         let capacity = (self.config.volume.state_max() / 7).saturating_mul(9);
         machine.flush();
         let writer = CheckpointWriter::begin(&mut self.checkpoint_index, machine, base.index.0, capacity);
-        let is_frequent = std::mem::take(&mut self.is_frequent);
-        let (phase, [is_planned, is_unthrottled, awaits_leaves]) = (Phase::Writing, [false; 3]);
         let span = tracing::error_span!("checkpoint", index = %base.index);
         tracing::debug!(parent: &span, log_bytes = self.log_bytes, "started");
         self.active = Some(ActiveCheckpoint {
             base,
             writer,
-            is_frequent,
-            is_planned,
-            is_unthrottled,
-            awaits_leaves,
+            is_frequent: std::mem::take(&mut self.is_frequent),
+            is_planned: false,
+            is_unthrottled: false,
+            awaits_leaves: false,
             in_flight: 0,
-            phase,
+            phase: Phase::Writing,
             span,
         });
         self.is_requested = false;
-        self.newest_started_at = now;
-        self.log_bytes = 0;
-        self.log_bytes_at_sample = 0;
-        self.log_bytes_at_merge = 0;
+        self.begin_interval(now);
         self.update_dirty_stats(machine);
     }
 
@@ -310,15 +294,11 @@ impl Checkpointer {
                 active.is_planned = true;
                 // Let the log grow by at least a quarter of the checkpoint's size. After a long interval the checkpoint is large,
                 // so the allowance starts large and shrinks from one checkpoint to the next instead of all at once.
-                let allowance =
+                let log_allowance_bytes =
                     active.is_frequent.then_some(self.config.limits.log_allowance_bytes.max(total_bytes / 4));
                 self.counters().running_bytes.set(total_bytes);
-                Some(ApplyOut::Store(StoreIn::CheckpointBegin {
-                    index,
-                    total_bytes,
-                    log_allowance_bytes: allowance,
-                    parent: self.root.clone(),
-                }))
+                let parent = self.root.clone();
+                Some(ApplyOut::Store(StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes, parent }))
             }
             WriteStep::Extent(number, block) => {
                 active.in_flight += 1;
@@ -346,6 +326,7 @@ impl Checkpointer {
         let Some(ActiveCheckpoint { base, writer, span, .. }) = self.active.take_if(is_sealed) else {
             return self.abandon(now);
         };
+        assert_eq!(root.index, base.index, "the store has sealed the root of another checkpoint");
         writer.commit(&mut self.checkpoint_index);
         tracing::debug!(parent: &span, elapsed_ms = now.since(self.newest_started_at).as_millis(), "completed");
         self.config.leaf_reader(&root).inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));

@@ -48,8 +48,8 @@ impl CheckpointLoader {
         leaf_reader: Option<Arc<dyn LeafReader>>,
     ) -> Result<CheckpointLoader, LoadError> {
         let extents = root.extents.iter().map(|extent| extent.number);
-        let opener = CheckpointOpener::new(&root.manifest, root.extent_bytes, extents, leaf_mode);
-        Ok(CheckpointLoader { base, opener: opener?, reads: ReadScheduler::new(root), leaf_reader })
+        let opener = CheckpointOpener::new(&root.manifest, root.extent_bytes, extents, leaf_mode)?;
+        Ok(CheckpointLoader { base, opener, reads: ReadScheduler::new(root), leaf_reader })
     }
 
     /// The next read to start, if any.
@@ -100,7 +100,7 @@ pub fn load(
     loop {
         while let Some(request) = loader.opener.next_read() {
             let mut try_read =
-                || loader.opener.on_read(&request, &read_blocking(root, (request.offset, request.len), &mut read));
+                || loader.opener.on_read(&request, &read_blocking(root, request.offset, request.len, &mut read));
             try_read().or_else(|_| try_read())?;
         }
         if !loader.step()? {

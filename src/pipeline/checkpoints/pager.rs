@@ -52,6 +52,7 @@ pub struct Pager {
     retries: PrefetchSet,
     /// The state of each leaf that is requested but not yet loaded, keyed by offset.
     states: BTreeMap<u64, LeafState>,
+    /// The reads in flight, keyed by request id.
     in_flight: BTreeMap<u64, (ReadKind, PrefetchSet)>,
     /// The offsets of the leaves that each `Waiter` is blocked on.
     awaited: [BTreeSet<u64>; 2],

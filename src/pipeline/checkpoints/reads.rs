@@ -61,7 +61,8 @@ impl ReadScheduler {
 /// Reads a range of a checkpoint's stream with blocking calls. Returns no bytes if that fails.
 pub fn read_blocking(
     root: &Root,
-    (position, len): (u64, usize),
+    position: u64,
+    len: usize,
     mut read: impl FnMut(File, u64, &mut [u8]) -> Result<(), DiskFault>,
 ) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);
@@ -100,18 +101,14 @@ impl CheckpointConfig {
 impl LeafReader for BlockingLeafReader {
     fn read(&self, position: u64, len: usize) -> Vec<u8> {
         self.volume.blocking_reads.fetch_add(1, Ordering::Relaxed);
-        read_blocking(&self.root, (position, len), |file, offset, buf| self.reader.read(file, offset, buf))
+        read_blocking(&self.root, position, len, |file, offset, buf| self.reader.read(file, offset, buf))
     }
 
     /// Reports the damaged leaf and polls for its repair. Times out if this thread also runs a stage that the repair needs.
     fn await_repair(&self, leaf: LeafRequest) -> Option<Vec<u8>> {
         let find_repaired = || {
-            self.volume
-                .damage()
-                .repaired
-                .iter()
-                .find(|(repaired_leaf, _)| *repaired_leaf == leaf)
-                .map(|(_, bytes)| bytes.clone())
+            let damage = self.volume.damage();
+            damage.repaired.iter().find(|(repaired_leaf, _)| *repaired_leaf == leaf).map(|(_, bytes)| bytes.clone())
         };
         find_repaired().or_else(|| {
             self.volume.damage().reported.push(leaf);

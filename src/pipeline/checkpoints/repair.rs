@@ -29,7 +29,6 @@ pub struct LeafRepairer {
 }
 
 struct CorruptLeaf {
-    leaf: LeafRequest,
     found_at: Nanos,
     /// When the leaf was last requested from the peers, if ever.
     requested_at: Option<Nanos>,
@@ -42,16 +41,14 @@ impl LeafRepairer {
 
     /// Describes the file and offset of the first few corrupt leaves.
     pub fn corrupt_locations(&self, root: &Root) -> Vec<String> {
-        let extents = self.corrupt.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
-        extents
-            .take(REPORTED_LOCATIONS_MAX)
-            .map(|extent| format!("{} at offset {}", extent.file, extent.offset + extent.skip as u64))
-            .collect()
+        let reads = self.corrupt.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
+        let locations = reads.map(|read| format!("{} at offset {}", read.file, read.offset + read.skip as u64));
+        locations.take(REPORTED_LOCATIONS_MAX).collect()
     }
 
     /// The offsets of the leaves that were found to be corrupt before `time`.
     pub fn corrupt_before(&self, time: Nanos) -> impl Iterator<Item = u64> {
-        self.corrupt.values().filter(move |corrupt| corrupt.found_at < time).map(|corrupt| corrupt.leaf.offset())
+        self.corrupt.iter().filter(move |(_, corrupt)| corrupt.found_at < time).map(|(offset, _)| *offset)
     }
 
     /// Rechecks the suspects in the next turn, for example because a leaf has been loaded.
@@ -71,7 +68,8 @@ impl LeafRepairer {
     pub fn turn(
         &mut self,
         now: Nanos,
-        (checkpoint_index, pager): (&mut CheckpointIndex, &mut Pager),
+        checkpoint_index: &mut CheckpointIndex,
+        pager: &mut Pager,
         parts: &mut impl StateParts,
         mut send_request: impl FnMut(u64, Vec<u8>),
     ) -> Nanos {
@@ -79,7 +77,7 @@ impl LeafRepairer {
             if !self.suspects.iter().any(|suspect| suspect.leaf_request() == leaf) {
                 checkpoint_index.on_damaged_leaf(leaf.leaf_ref.location);
             }
-            self.corrupt.entry(leaf.offset()).or_insert(CorruptLeaf { leaf, found_at: now, requested_at: None });
+            self.corrupt.entry(leaf.offset()).or_insert(CorruptLeaf { found_at: now, requested_at: None });
             self.next_check_at = now;
         }
         let is_searching =
@@ -88,8 +86,8 @@ impl LeafRepairer {
             let count_before = self.suspects.len();
             checkpoint_index.search(&mut self.suspects);
             if self.suspects.len() > count_before || !checkpoint_index.is_searching() {
-                self.suspects.sort_by_key(|suspect| suspect.leaf_request().offset());
-                self.suspects.dedup_by_key(|suspect| suspect.leaf_request().offset());
+                self.suspects.sort_by_key(SuspectLeaf::offset);
+                self.suspects.dedup_by_key(|suspect| suspect.offset());
                 self.next_check_at = now;
             }
         }
@@ -98,9 +96,7 @@ impl LeafRepairer {
             self.suspects.retain(|suspect| !checkpoint_index.mark_for_rewrite(parts, suspect));
             // Stop repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since been replaced, or is in
             // memory after all.
-            let is_suspect = |offset: &u64| {
-                self.suspects.binary_search_by_key(offset, |suspect| suspect.leaf_request().offset()).is_ok()
-            };
+            let is_suspect = |offset: &u64| self.suspects.binary_search_by_key(offset, SuspectLeaf::offset).is_ok();
             let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
                 !pager.is_corrupt(*offset) || !checkpoint_index.is_searching() && !is_suspect(offset)
             };
@@ -114,7 +110,7 @@ impl LeafRepairer {
     fn request_from_peers(&mut self, now: Nanos, pager: &mut Pager, send_request: &mut impl FnMut(u64, Vec<u8>)) {
         let mut request_count = 0;
         for suspect in &self.suspects {
-            let offset = suspect.leaf_request().offset();
+            let offset = suspect.offset();
             let Some(corrupt) = self.corrupt.get_mut(&offset) else {
                 pager.prefetch(&[suspect.leaf_request()]);
                 continue;
@@ -138,16 +134,16 @@ impl LeafRepairer {
     /// Handles a peer's response. Returns the leaf if the response repaired it.
     pub fn on_response(
         &mut self,
-        (checkpoint_index, pager): (&CheckpointIndex, &mut Pager),
+        checkpoint_index: &CheckpointIndex,
+        pager: &mut Pager,
         parts: &mut impl StateParts,
         offset: u64,
         bytes: &[u8],
     ) -> Option<LeafRequest> {
-        let suspect = self
-            .suspects
-            .iter()
-            .find(|suspect| suspect.leaf_request().offset() == offset && self.corrupt.contains_key(&offset));
-        let suspect = suspect.filter(|suspect| pager.loader.repair(parts, suspect, bytes))?;
+        let suspect = self.suspects.iter().find(|suspect| suspect.offset() == offset)?;
+        if !self.corrupt.contains_key(&offset) || !pager.loader.repair(parts, suspect, bytes) {
+            return None;
+        }
         checkpoint_index.mark_for_rewrite(parts, suspect);
         self.corrupt.remove(&offset);
         pager.complete(offset);

@@ -8,12 +8,10 @@ use quorate_journal::pages::Root;
 use quorate_state::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, DeltaSender, ReceiveStep};
 use tracing::Span;
 
-use super::RequestIds;
 use super::reads::ReadScheduler;
+use super::{EXTENTS_IN_FLIGHT_MAX, RequestIds};
 use crate::message::ReceiveEvent;
 
-/// The maximum number of extents that have been sent to the store stage but are not yet durable.
-const EXTENTS_IN_FLIGHT_MAX: usize = 16;
 /// Further requests from a peer are ignored while this many parts are pending.
 const PENDING_PARTS_MAX: usize = 64;
 
@@ -21,8 +19,8 @@ const PENDING_PARTS_MAX: usize = 64;
 pub struct CheckpointSender {
     pub to: NodeId,
     since: Index,
-    delta: DeltaSender,
-    reads: ReadScheduler,
+    pub delta: DeltaSender,
+    pub reads: ReadScheduler,
     /// The time of the peer's last request.
     pub last_request_at: Nanos,
     pub span: Span,
@@ -36,35 +34,11 @@ impl CheckpointSender {
         Ok(CheckpointSender { to, since, delta, reads: ReadScheduler::new(root), last_request_at: Nanos(0), span })
     }
 
-    pub fn root(&self) -> &Arc<Root> {
-        &self.reads.root
-    }
-
     /// Handles the peer's request for `part`. Returns false if the caller must create a new sender to serve it.
     pub fn request_part(&mut self, now: Nanos, root: &Arc<Root>, since: Index, part: u64) -> bool {
         self.last_request_at = now;
-        let is_same = Arc::ptr_eq(root, self.root()) && since == self.since;
+        let is_same = Arc::ptr_eq(root, &self.reads.root) && since == self.since;
         is_same && (self.delta.pending_parts() >= PENDING_PARTS_MAX || self.delta.request_part(part))
-    }
-
-    pub fn has_work(&self) -> bool {
-        self.delta.has_work()
-    }
-
-    pub fn step(&mut self) -> Result<(), CorruptionError> {
-        if self.has_work() { self.delta.step() } else { Ok(()) }
-    }
-
-    pub fn next_read(&mut self, request_ids: &mut RequestIds) -> Option<StoreIn> {
-        self.reads.next_read(&mut self.delta, request_ids)
-    }
-
-    pub fn on_read(&mut self, request_id: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
-        self.reads.on_read(&mut self.delta, request_id, bytes)
-    }
-
-    pub fn next_part(&mut self) -> Option<(u64, Vec<u8>)> {
-        self.delta.next_part()
     }
 }
 
@@ -74,6 +48,7 @@ pub struct CheckpointReceiver {
     delta: DeltaReceiver,
     /// Reads the local checkpoint, if the delta builds on one.
     reads: Option<ReadScheduler>,
+    /// The number of extents that are not yet durable.
     in_flight: usize,
     /// The write of the root, held back until all extents are durable.
     pending_root: Option<StoreIn>,
@@ -92,17 +67,15 @@ impl CheckpointReceiver {
         checkpoint_index: &CheckpointIndex,
         root: Option<Arc<Root>>,
     ) -> CheckpointReceiver {
-        let (delta, reads) = (DeltaReceiver::new(checkpoint_index), root.map(ReadScheduler::new));
-        let span = tracing::error_span!("transfer", index = %base.index);
         CheckpointReceiver {
             base,
-            delta,
-            reads,
+            delta: DeltaReceiver::new(checkpoint_index),
+            reads: root.map(ReadScheduler::new),
             in_flight: 0,
             pending_root: None,
             is_done: false,
             last_part_at: now,
-            span,
+            span: tracing::error_span!("transfer", index = %base.index),
         }
     }
 

@@ -27,7 +27,7 @@ use crate::edge::limits::ConnectionLimits;
 /// The reason why buffered input is not processed, although it may contain complete frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InputBlock {
-    /// Nothing is held back. At most an incomplete frame is buffered.
+    /// The input is not blocked. At most an incomplete frame is buffered.
     Unblocked,
     /// Too many requests are in flight.
     Permits,
@@ -37,7 +37,7 @@ enum InputBlock {
     Output,
 }
 
-struct Connection {
+pub(super) struct Connection {
     generation: u32,
     remote_ip: IpAddr,
     remote_port: u16,
@@ -50,7 +50,7 @@ struct Connection {
     /// Bytes that `input` must have before the session is called again.
     needed_bytes: usize,
     input_block: InputBlock,
-    paused: bool,
+    is_paused: bool,
     /// The length of the send in flight, or 0 if there is none.
     sending_bytes: usize,
     /// The buffer capacity of the send in flight.
@@ -60,7 +60,9 @@ struct Connection {
     usage: Usage,
     /// More output, blocked input or a close is waiting for the send in flight to complete.
     is_blocked_on_send: bool,
+    /// Whether the connection is listed in `Connections::dirty`.
     is_dirty: bool,
+    /// Whether the connection is listed in `Connections::retry`.
     is_retrying: bool,
     /// The session is waiting for a permit, and is called when another request can be admitted.
     is_parked: bool,
@@ -78,6 +80,14 @@ impl Connection {
     fn unsent_bytes(&self) -> usize {
         self.link.unsent_bytes() + self.sending_bytes
     }
+
+    /// Adds this connection, whose id is `conn`, to the list `dirty` unless it is already listed.
+    fn mark_dirty(&mut self, conn: ConnId, dirty: &mut Vec<ConnId>) {
+        if !self.is_dirty {
+            self.is_dirty = true;
+            dirty.push(conn);
+        }
+    }
 }
 
 pub(super) struct Connections {
@@ -86,7 +96,8 @@ pub(super) struct Connections {
     pub(super) counters: Arc<Counters>,
     pub(super) admin_handle: Arc<EdgeAdminHandle>,
     listing: Listing,
-    serving: bool,
+    /// Whether this node is in contact with a leader that a quorum follows.
+    pub(super) is_serving: bool,
     limits: ConnectionLimits,
     slots: Vec<Option<Connection>>,
     open_count: usize,
@@ -97,7 +108,7 @@ pub(super) struct Connections {
     /// Connections that wait for a permit, the oldest first.
     parked: VecDeque<ConnId>,
     timers: BinaryHeap<Reverse<(Nanos, ConnId)>>,
-    /// The next connection to notify that `serving` has changed.
+    /// The next connection to notify that `is_serving` has changed.
     notify_cursor: Option<usize>,
     /// The next connection to be checked for a stalled send.
     sweep_cursor: Option<usize>,
@@ -136,7 +147,7 @@ impl Connections {
             counters: Arc::new(counters),
             admin_handle: Arc::default(),
             listing: Listing::default(),
-            serving: false,
+            is_serving: false,
             limits,
             slots: Vec::new(),
             open_count: 0,
@@ -198,32 +209,32 @@ impl Connections {
         counters.keep_alives_dropped.set(self.pending.keep_alives_dropped);
     }
 
-    pub(super) fn contains(&self, conn: ConnId) -> bool {
-        let connection = self.slots.get(conn.slot as usize).and_then(Option::as_ref);
-        connection.is_some_and(|connection| connection.generation == conn.generation)
+    /// Returns the connection, or `None` if it is closed.
+    pub(super) fn get(&self, conn: ConnId) -> Option<&Connection> {
+        self.slots.get(conn.slot as usize)?.as_ref().filter(|connection| connection.generation == conn.generation)
     }
 
-    /// Returns the index of the connection's door, or `None` if the connection is gone.
+    /// Returns the index of the connection's door, or `None` if the connection is closed.
     pub(super) fn door_of(&self, conn: ConnId) -> Option<usize> {
-        let connection = self.slots.get(conn.slot as usize)?.as_ref()?;
-        (connection.generation == conn.generation).then_some(usize::from(connection.door_index))
+        self.get(conn).map(|connection| usize::from(connection.door_index))
     }
 
     pub(super) fn accept(
         &mut self,
         doors: &mut Doors,
         conn: ConnId,
-        accepted: &AcceptedConnection,
+        listener: Listener,
+        remote_addr: SocketAddr,
+        identity: Option<&Identity>,
         net: &mut impl Net,
     ) {
         let mut link = Link::default();
-        let mut cx = Cx::new(self.now, conn, self.serving, &mut link, &mut self.pending);
-        let AcceptedConnection { listener, remote_addr, identity } = accepted;
+        let mut cx = Cx::new(self.now, conn, self.is_serving, &mut link, &mut self.pending);
         if identity.is_some() {
             cx.mark_authenticated();
         }
         let session = match self.open_count < self.limits.connections_max {
-            true => doors.open(&mut cx, *listener, *remote_addr, identity.as_deref()),
+            true => doors.open(&mut cx, listener, remote_addr, identity),
             false => None,
         };
         if session.is_none() {
@@ -241,15 +252,15 @@ impl Connections {
         let is_closing = link.close_reason.is_some();
         self.slots[slot] = Some(Connection {
             generation: conn.generation,
-            remote_ip: accepted.remote_addr.ip(),
-            remote_port: accepted.remote_addr.port(),
-            door_index: door_index(accepted.listener.door) as u8,
+            remote_ip: remote_addr.ip(),
+            remote_port: remote_addr.port(),
+            door_index: door_index(listener.door) as u8,
             session,
             link,
             input: Vec::new(),
             needed_bytes: 1,
             input_block: InputBlock::Unblocked,
-            paused: false,
+            is_paused: false,
             sending_bytes: 0,
             send_started_at: Nanos(0),
             sending_capacity: 0,
@@ -270,19 +281,16 @@ impl Connections {
         self.with_session(conn, |_, _| {});
     }
 
-    /// Calls `f` for the session of `conn`, then updates the connection. Returns `None` if it is gone or closing.
+    /// Calls `f` for the session of `conn`, then updates the connection. Returns `None` if the connection is closing or closed.
     pub(super) fn with_session<R>(
         &mut self,
         conn: ConnId,
         f: impl FnOnce(&mut AnySession, &mut Cx<'_>) -> R,
     ) -> Option<R> {
-        let connection = find(&mut self.slots, conn)?;
-        if connection.link.close_reason.is_some() {
-            return None;
-        }
+        let connection = find(&mut self.slots, conn).filter(|connection| connection.link.close_reason.is_none())?;
         let session = connection.session.as_mut()?;
         let (unsent_before, issued_before) = (connection.link.unsent_bytes(), self.pending.issued_count);
-        let mut cx = Cx::new(self.now, conn, self.serving, &mut connection.link, &mut self.pending);
+        let mut cx = Cx::new(self.now, conn, self.is_serving, &mut connection.link, &mut self.pending);
         let result = f(session, &mut cx);
         connection.request_count =
             connection.request_count.saturating_add((self.pending.issued_count - issued_before) as u32);
@@ -292,10 +300,7 @@ impl Connections {
         if work >= self.largest_call.1 || self.largest_call.0 != self.now {
             self.largest_call = (self.now, work, conn);
         }
-        if !connection.is_dirty {
-            connection.is_dirty = true;
-            self.dirty.push(conn);
-        }
+        connection.mark_dirty(conn, &mut self.dirty);
         if !connection.is_retrying && connection.input_block == InputBlock::Session {
             connection.is_retrying = true;
             self.retry.push(conn);
@@ -320,9 +325,8 @@ impl Connections {
         self.memory.usage.responses -= std::mem::take(&mut connection.sending_capacity);
         self.sends_in_flight -= 1;
         self.send_blocked_count -= usize::from(std::mem::take(&mut connection.is_blocked_on_send));
-        if !connection.is_dirty && (connection.link.close_reason.is_some() || connection.link.unsent_bytes() > 0) {
-            connection.is_dirty = true;
-            self.dirty.push(conn);
+        if connection.link.close_reason.is_some() || connection.link.unsent_bytes() > 0 {
+            connection.mark_dirty(conn, &mut self.dirty);
         }
         if !connection.is_retrying
             && connection.input_block == InputBlock::Output
@@ -439,14 +443,14 @@ impl Connections {
     }
 
     pub(super) fn on_serving(&mut self, serving: bool) {
-        if serving != self.serving {
-            self.serving = serving;
+        if serving != self.is_serving {
+            self.is_serving = serving;
             self.notify_cursor = Some(0);
             self.counters.leader_losses.add(u64::from(!serving));
         }
     }
 
-    /// Advances the incremental scans that report a change of `serving` and detect stalled sends. Returns true if more remains.
+    /// Advances the incremental scans that report a change of `is_serving` and detect stalled sends. Returns true if more remains.
     pub(super) fn scan_connections(&mut self, doors: &mut Doors) -> bool {
         if let Some(start) = self.notify_cursor {
             let end = self.slots.len().min(start + CONNECTIONS_PER_TURN);
@@ -467,8 +471,9 @@ impl Connections {
             }
             self.sweep_cursor = (end < self.slots.len()).then_some(end);
             if self.sweep_cursor.is_none() {
-                let idle = self.sends_in_flight == 0;
-                self.sweep_at = if idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
+                let is_idle = self.sends_in_flight == 0;
+                self.sweep_at =
+                    if is_idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
             }
         }
         self.notify_cursor.is_some() || self.sweep_cursor.is_some()
@@ -482,10 +487,7 @@ impl Connections {
             self.unsent_bytes -= connection.link.unsent_bytes();
             drop(connection.link.discard_output());
             connection.link.close_reason.get_or_insert("client does not read");
-            if !connection.is_dirty {
-                connection.is_dirty = true;
-                self.dirty.push(conn);
-            }
+            connection.mark_dirty(conn, &mut self.dirty);
             self.log_disconnect(conn, "it has read nothing for ten minutes");
         }
     }
@@ -535,20 +537,7 @@ fn find(slots: &mut [Option<Connection>], conn: ConnId) -> Option<&mut Connectio
 impl Connections {
     /// The number of allocated buffers across all connections.
     pub(super) fn allocated_buffer_count(&self) -> usize {
-        let count_buffers = |connection: &Connection| {
-            usize::from(connection.input.capacity() > 0) + usize::from(connection.link.owns_buffer())
-        };
-        self.slots.iter().flatten().map(count_buffers).sum()
+        let connections = self.slots.iter().flatten();
+        connections.map(|open| usize::from(open.input.capacity() > 0) + usize::from(open.link.owns_buffer())).sum()
     }
-
-    pub(super) fn connection_bytes() -> usize {
-        size_of::<Option<Connection>>()
-    }
-}
-
-/// A new connection, with its listener, its remote address, and the identity from its client certificate.
-pub struct AcceptedConnection {
-    pub listener: Listener,
-    pub remote_addr: SocketAddr,
-    pub identity: Option<Arc<Identity>>,
 }

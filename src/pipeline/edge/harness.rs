@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent, Turn};
-use quorate_base::{ConnId, Nanos, Origin};
-use quorate_doors::{Doors, RequestLimits};
+use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin};
+use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind};
+use quorate_doors::{Doors, RequestLimits, native};
+use quorate_realms::kv::ops::{Op, Put};
 
 use crate::channel::{Rx, Tx, channel};
 use crate::edge::{ConnectionLimits, Edge, EdgeChannels};
-use crate::message::{EdgeIn, EdgeOut, Reads};
+use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
 
 /// Records the edge's network calls. Each slot is used once.
 #[derive(Debug, Default)]
@@ -45,9 +47,11 @@ impl Net for FakeNet {
     }
 }
 
-pub struct EdgeHarness {
+pub struct Harness {
     pub edge: Edge,
     pub net: FakeNet,
+    /// The output that each client has received, and that the test has not read yet.
+    pub received: BTreeMap<u32, Vec<u8>>,
     pub now: Nanos,
     /// The channels from the edge to order and to apply.
     pub order: Rx<EdgeIn>,
@@ -62,58 +66,120 @@ pub fn conn(slot: u32) -> ConnId {
     ConnId { slot, generation: 1 }
 }
 
-impl EdgeHarness {
-    /// Each outgoing channel of the edge holds `capacity` messages.
-    pub fn new(
-        origin: Origin,
-        request_limits: RequestLimits,
-        limits: ConnectionLimits,
-        doors: Doors,
-        capacity: usize,
-    ) -> EdgeHarness {
-        let (to_order, order) = channel(capacity);
-        let (to_apply, apply) = channel(capacity);
-        let (from_order, order_rx) = channel(256);
-        let (from_apply, apply_rx) = channel(1024);
+pub fn frame(kind: RequestKind, request: u64, body: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    wire::put_frame(&mut out, kind as u8, request, body);
+    out
+}
+
+/// Encodes a put of `value`.
+pub fn put(value: &[u8]) -> Vec<u8> {
+    Op::Put(Put { key: b"k".to_vec(), value: value.to_vec(), ..Put::default() }).encode()
+}
+
+impl Harness {
+    pub fn with_limits(request_limits: RequestLimits, limits: ConnectionLimits) -> Harness {
+        let ((to_order, order), (to_apply, apply)) = (channel(4), channel(4));
+        let ((from_order, order_rx), (from_apply, apply_rx)) = (channel(256), channel(1024));
         let channels = EdgeChannels { to_order, to_apply, from_order: order_rx, from_apply: apply_rx };
-        let edge = Edge::new(origin, request_limits, limits, doors, channels);
-        EdgeHarness { edge, net: FakeNet::default(), now: Nanos(1), order, apply, from_order, from_apply }
+        let doors = Doors { native: Some(native::Native::default()), ..Doors::default() };
+        let edge = Edge::new(Origin::new(NodeId(1), 2, BootCount(7)), request_limits, limits, doors, channels);
+        let (net, received) = Default::default();
+        Harness { edge, net, received, now: Nanos(1), order, apply, from_order, from_apply }
     }
 
-    pub fn connect(&mut self, conn: ConnId, listener: Listener) {
-        let remote_addr = SocketAddr::from(([127, 0, 0, 1], 9));
-        self.edge.on_net(
-            self.now,
-            NetEvent::Accepted { conn, listener, from: remote_addr, identity: None },
-            &mut self.net,
-        );
+    /// Creates an edge with the default limits, and connects clients to its first `count` slots.
+    pub fn with_clients(count: u32) -> Harness {
+        let mut harness = Harness::with_limits(RequestLimits::default(), ConnectionLimits::default());
+        (0..count).for_each(|slot| harness.connect_client(slot));
+        harness
+    }
+
+    pub fn on_net(&mut self, event: NetEvent<'_>) {
+        self.edge.on_net(self.now, event, &mut self.net);
+    }
+
+    pub fn connect_to(&mut self, conn: ConnId, listener: Listener) {
+        self.on_net(NetEvent::Accepted { conn, listener, from: ([127, 0, 0, 1], 9).into(), identity: None });
+    }
+
+    pub fn connect(&mut self, slot: u32) {
+        self.connect_to(conn(slot), native::LISTENER);
     }
 
     pub fn receive(&mut self, slot: u32, bytes: &[u8]) {
-        self.edge.on_net(self.now, NetEvent::Bytes { conn: conn(slot), bytes }, &mut self.net);
+        self.on_net(NetEvent::Bytes { conn: conn(slot), bytes });
     }
 
-    /// Simulates a close by the client, or a broken connection.
-    pub fn close(&mut self, slot: u32, reason: CloseReason) {
+    pub fn send_put(&mut self, slot: u32, request_id: u64, value: &[u8]) {
+        self.receive(slot, &frame(RequestKind::Write, request_id, &put(value)));
+    }
+
+    pub fn send_ping(&mut self, slot: u32, request_id: u64) {
+        self.receive(slot, &frame(RequestKind::Ping, request_id, b""));
+    }
+
+    /// Simulates a close by the client.
+    pub fn close(&mut self, slot: u32) {
         self.net.in_flight.remove(&slot);
-        self.edge.on_net(self.now, NetEvent::Closed { conn: conn(slot), reason }, &mut self.net);
+        self.on_net(NetEvent::Closed { conn: conn(slot), reason: CloseReason::Closed });
     }
 
     pub fn turn(&mut self) -> Turn {
         self.edge.turn(self.now, &mut self.net)
     }
 
-    /// Completes the in-flight send to one client, and returns its bytes.
-    pub fn deliver(&mut self, slot: u32) -> Vec<u8> {
-        let Some(bytes) = self.net.in_flight.remove(&slot) else { return Vec::new() };
-        let sent = NetEvent::Sent { conn: conn(slot), buffer: Vec::new() };
-        self.edge.on_net(self.now, sent, &mut self.net);
-        bytes
+    /// Connects a client and completes its handshake.
+    pub fn connect_client(&mut self, slot: u32) {
+        self.connect(slot);
+        self.receive(slot, &frame(RequestKind::Hello, 0, &Hello::default().encode()));
+        self.turn();
+        self.deliver();
+        self.received.clear();
+        self.net.sends = 0;
     }
 
-    /// Completes the in-flight sends to all clients.
-    pub fn deliver_all(&mut self) -> Vec<(u32, Vec<u8>)> {
-        let slots: Vec<u32> = self.net.in_flight.keys().copied().collect();
-        slots.into_iter().map(|slot| (slot, self.deliver(slot))).collect()
+    /// Completes all in-flight sends.
+    pub fn deliver(&mut self) {
+        for (slot, bytes) in std::mem::take(&mut self.net.in_flight) {
+            self.on_net(NetEvent::Sent { conn: conn(slot), buffer: Vec::new() });
+            self.received.entry(slot).or_default().extend_from_slice(&bytes);
+        }
+    }
+
+    /// Completes all sends, and returns the client's unread frames as (kind, request id, body).
+    pub fn frames(&mut self, slot: u32) -> Vec<(u8, u64, Vec<u8>)> {
+        self.deliver();
+        let bytes = self.received.remove(&slot).unwrap_or_default();
+        let mut rest = &bytes[..];
+        let mut frames = Vec::new();
+        while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
+            frames.push((header.kind, header.request_id, body.to_vec()));
+        }
+        assert!(rest.is_empty());
+        frames
+    }
+
+    /// Returns (connections, pending writes, pending write bytes, pending reads, connections waiting for a permit).
+    pub fn gauges(&self) -> (u64, u64, u64, u64, u64) {
+        let counters = self.edge.counters();
+        let [writes, bytes, reads] = [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];
+        (counters.connections.read(), writes.read(), bytes.read(), reads.read(), counters.throttled_connections.read())
+    }
+
+    pub fn take_proposals(&mut self) -> Option<Proposals> {
+        let EdgeIn::Proposals(proposals) = self.order.try_recv()? else { panic!("expected proposals") };
+        Some(proposals)
+    }
+
+    /// Sends the edge an outcome for each (sequence, reply), as the apply stage would, and runs a turn.
+    pub fn send_outcomes(&mut self, items: &[(u64, &[u8])]) {
+        let mut outcomes = Outcomes { index: Index(5), ..Outcomes::default() };
+        for (sequence, reply) in items {
+            outcomes.replies.extend_from_slice(reply);
+            outcomes.items.push((*sequence, outcomes.replies.len() as u32));
+        }
+        self.from_apply.send(EdgeOut::Outcomes(outcomes));
+        self.turn();
     }
 }

@@ -19,10 +19,10 @@ const RESERVED_SLOTS: usize = 8;
 
 /// The position of the apply stage in the log. Apply receives batches in order and without gaps, and none while it loads a
 /// snapshot. The read-ahead is bounded.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ApplyFeed {
     /// The last batch that apply has reported as applied.
-    applied: Index,
+    pub applied: Index,
     /// The last batch that was sent to apply.
     last_sent: Index,
     /// The last batch that was requested from the store.
@@ -31,8 +31,10 @@ pub struct ApplyFeed {
     last_evicted: Index,
     /// The number of log reads in flight.
     fetches_in_flight: usize,
-    at_limit: bool,
-    loading: bool,
+    /// Whether the read-ahead is at its limit, so that the next read waits until apply makes progress.
+    pub is_at_limit: bool,
+    /// Whether the feed is paused, because apply loads a snapshot or waits for one.
+    pub is_loading: bool,
 }
 
 impl ApplyFeed {
@@ -43,22 +45,13 @@ impl ApplyFeed {
             last_sent: base,
             last_requested: base,
             last_evicted: base,
-            fetches_in_flight: 0,
-            at_limit: false,
-            loading: base.0 > 0,
+            is_loading: base.0 > 0,
+            ..ApplyFeed::default()
         }
     }
 
-    pub fn applied(&self) -> Index {
-        self.applied
-    }
-
-    /// Whether the read-ahead is at its limit, so that the next read waits for progress of apply.
-    pub fn waits_for_apply(&self) -> bool {
-        self.at_limit
-    }
-
     pub fn on_applied(&mut self, index: Index) {
+        assert!(index <= self.last_sent, "batch {index} was applied, but never sent to the apply stage");
         self.applied = self.applied.max(index);
     }
 
@@ -67,15 +60,10 @@ impl ApplyFeed {
         self.fetches_in_flight -= 1;
     }
 
-    /// Pauses the feed while apply loads a snapshot or waits for one.
-    pub fn set_loading(&mut self, loading: bool) {
-        self.loading = loading;
-    }
-
     /// Resumes the feed after apply has loaded a snapshot. If apply replaced its state, it dropped its queued batches, so they
     /// are sent again. If it kept its own state, it still has them.
     pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
-        self.loading = false;
+        self.is_loading = false;
         self.applied = applied;
         if is_replaced {
             self.last_sent = applied;
@@ -114,7 +102,7 @@ impl ApplyFeed {
             self.fetches_in_flight += 1;
             store.send_or_queue(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
         }
-        self.at_limit = read_ahead_bytes >= limit;
+        self.is_at_limit = read_ahead_bytes >= limit;
     }
 }
 
@@ -122,10 +110,10 @@ impl Order {
     pub(super) fn send_committed_batches(&mut self, now: Nanos) {
         let (feed, log) = (&mut self.apply_feed, self.replica.log());
         let commit = self.replica.commit();
-        feed.at_limit = false;
-        while feed.last_sent < commit && !feed.loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {
+        feed.is_at_limit = false;
+        while feed.last_sent < commit && !feed.is_loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {
             if log.bytes_between(feed.applied, feed.last_sent) >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes {
-                feed.at_limit = true;
+                feed.is_at_limit = true;
                 break;
             }
             let batches = feed.take_batches(log, commit, self.limits.apply_batches_max);

@@ -24,7 +24,7 @@ impl Order {
                 let Proposal { origin, first_sequence, count, commands, .. } = proposal;
                 self.outbox.push((leader, Msg::Forward { epoch, origin, first_sequence, count, commands }));
             }
-            _ => {} // Sent later, when there is a leader and this node is a member.
+            _ => {} // `resubmit` sends the proposal once there is a leader and this node is a member.
         }
     }
 
@@ -39,7 +39,7 @@ impl Order {
         // Propose no ordinary batches while the log is nearly full. It then accepts only a batch that requests a snapshot, which
         // frees space.
         while !self.queue.is_empty()
-            && !self.disk_space.is_log_full()
+            && !self.disk_space.is_log_full
             && !self.is_writing_final_checkpoint()
             && self.replica.can_propose()
             && self.replica.uncommitted_count() < self.limits.in_flight_max
@@ -47,43 +47,40 @@ impl Order {
             && self.linger_deadline(now).is_none()
         {
             let queue_time = self.queue.oldest_wait(now);
-            let body = self.next_body(self.limits.batch_bytes);
-            let index = self.replica.propose(now, wall_ms, body, 0).expect("`may_propose` was checked");
+            let body = self.queue.take_body(self.limits.batch_bytes, self.disk_space.rejects_writes);
+            let index = self.replica.propose(now, wall_ms, body, 0).expect("`can_propose` was checked");
             self.execute_effects(now);
             self.timings.on_proposed(now, index, queue_time);
         }
         // A full log needs a snapshot, unless one exists at the last index. Another snapshot of the same state would not free any
         // space.
-        let needs_space = self.disk_space.is_log_full() && self.snapshots.root(self.replica.last_index()).is_none();
+        let needs_space = self.disk_space.is_log_full && self.snapshots.root(self.replica.last_index()).is_none();
         let needs_snapshot = needs_space || self.disk_space.is_exhausted() || self.replica.is_snapshot_requested();
         if needs_snapshot
             && self.snapshots.can_request(now)
             // When the log is full, wait for in-flight batches to commit, because one of them may already request a snapshot.
-            && (!self.disk_space.is_log_full() || self.replica.uncommitted_count() == 0)
+            && (!self.disk_space.is_log_full || self.replica.uncommitted_count() == 0)
             && self.replica.can_propose()
         {
-            self.snapshots.begin_request();
+            self.snapshots.is_requested = true;
             if self.disk_space.is_exhausted() {
                 // A majority had no space for the last snapshot or for more log. This snapshot probes whether space is available
                 // now.
-                self.snapshots.pause_until(now.plus(self.disk_space.snapshot_backoff()));
+                self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
             }
             // If no disk has space for the snapshot either, no other batch can enter the log. This batch therefore also carries
             // rejections, and deletions that shrink the next snapshot.
-            let includes_commands = self.disk_space.is_log_full() && self.rejects_writes() && !self.queue.is_empty();
+            let includes_commands =
+                self.disk_space.is_log_full && self.disk_space.rejects_writes && !self.queue.is_empty();
             let body = if includes_commands {
                 self.queue.replace_with_rejections();
-                self.next_body(FULL_LOG_BATCH_BYTES)
+                self.queue.take_body(FULL_LOG_BATCH_BYTES, true)
             } else {
                 BatchBuilder::default()
             };
-            self.replica.propose(now, wall_ms, body, flag::SNAPSHOT).expect("`may_propose` was checked");
+            self.replica.propose(now, wall_ms, body, flag::SNAPSHOT).expect("`can_propose` was checked");
             self.execute_effects(now);
         }
-    }
-
-    fn next_body(&mut self, max_bytes: usize) -> BatchBuilder {
-        self.queue.take_body(max_bytes, self.rejects_writes())
     }
 
     /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait.

@@ -50,7 +50,7 @@ mod tests {
     fn a_replica_that_differs_from_two_others_is_wrong() {
         let mut digests = Digests::default();
         let mut compare = |from, digest| digests.compare(NodeId(1), NodeId(from), Index(9), digest);
-        assert_eq!(compare(2, 7), DigestVerdict::Consistent, "this node has not come so far");
+        assert_eq!(compare(2, 7), DigestVerdict::Consistent, "this node has no digest yet");
         assert_eq!(compare(1, 8), DigestVerdict::Mismatch);
         assert_eq!(compare(3, 7), DigestVerdict::Outlier(2));
         assert_eq!(compare(4, 8), DigestVerdict::Mismatch, "two against two");

@@ -10,59 +10,27 @@ use crate::message::{ApplyIn, DiskStatus};
 use crate::volume::VolumeStats;
 
 /// Compares the size of the state with the disk space of this node and, on the leader, of a majority.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SpaceMonitor {
     /// Disk space, as measured by the runtime.
     pub volume: Arc<VolumeStats>,
     /// The file system is full, although the data directory has not reached its limit.
-    is_disk_full: bool,
+    pub is_disk_full: bool,
     /// The log has no spare segment.
-    is_log_full: bool,
+    pub is_log_full: bool,
     /// The leader transfers leadership if the log is still full at this time.
     transfer_at: Nanos,
-    /// Bytes that a snapshot of the state would take.
-    state_size: u64,
+    /// The estimated size of a snapshot of the state, in bytes.
+    pub state_size: u64,
     /// Leader only: the largest state that a majority of the nodes can store.
     quorum_capacity: u64,
     /// Leader only: whether commands that add data are rejected.
-    rejects_writes: bool,
+    pub rejects_writes: bool,
 }
 
 impl SpaceMonitor {
     pub fn new() -> SpaceMonitor {
-        SpaceMonitor {
-            volume: Arc::default(),
-            is_disk_full: false,
-            is_log_full: false,
-            transfer_at: Nanos(0),
-            state_size: 0,
-            quorum_capacity: u64::MAX,
-            rejects_writes: false,
-        }
-    }
-
-    pub fn volume(&self) -> Arc<VolumeStats> {
-        self.volume.clone()
-    }
-
-    pub fn set_single_node(&mut self, is_single_node: bool) {
-        self.volume.is_sole_voter.set(is_single_node.into());
-    }
-
-    pub fn set_disk_full(&mut self, is_disk_full: bool) {
-        self.is_disk_full = is_disk_full;
-    }
-
-    pub fn set_state_size(&mut self, bytes: u64) {
-        self.state_size = bytes;
-    }
-
-    pub fn state_size(&self) -> u64 {
-        self.state_size
-    }
-
-    pub fn is_log_full(&self) -> bool {
-        self.is_log_full
+        SpaceMonitor { volume: VolumeStats::unlimited(), quorum_capacity: u64::MAX, ..SpaceMonitor::default() }
     }
 
     pub fn set_log_full(&mut self, now: Nanos, is_log_full: bool) {
@@ -129,7 +97,7 @@ impl Order {
         // Do not report a capacity of 0 or 1, which means that the disks are full. Other programs may fill a disk temporarily,
         // and that must not make apply discard history.
         if self.disk_space.update_quorum_capacity(capacity) && capacity > 1 {
-            self.channels.apply.0.send_or_queue(ApplyIn::QuorumCapacity(capacity));
+            self.send_to_apply(ApplyIn::QuorumCapacity(capacity));
         }
     }
 
@@ -155,10 +123,5 @@ impl Order {
             rejects_writes: self.disk_space.rejects_writes && self.replica.is_leader(),
             is_full: self.disk_space.is_disk_full,
         }
-    }
-
-    /// Whether commands that add data are rejected.
-    pub fn rejects_writes(&self) -> bool {
-        self.disk_space.rejects_writes
     }
 }

@@ -8,7 +8,7 @@ use quorate_journal::message::StoreIn;
 use quorate_observe::SharedHistogram;
 use quorate_replica::{Effect, Msg};
 
-use crate::message::{AdminResponse, ApplyIn, EdgeOut};
+use crate::message::{ApplyIn, EdgeOut};
 use crate::order::digests::DigestVerdict;
 use crate::order::{Order, OrderLimits};
 use crate::peer::{MemberList, PeerIn};
@@ -19,7 +19,7 @@ const RETAINED_BYTES_MAX: u64 = 32 << 20;
 impl Order {
     /// Whether the log accepts only batches that request a snapshot.
     pub fn is_log_full(&self) -> bool {
-        self.disk_space.is_log_full()
+        self.disk_space.is_log_full
     }
 
     pub fn latencies(&self) -> [(&'static str, SharedHistogram); 3] {
@@ -63,38 +63,38 @@ impl Order {
                     if let StoreIn::Append { batch, .. } = &request {
                         self.timings.on_appended(now, batch, self.replica.is_leader());
                     }
-                    self.channels.store.0.send_or_queue(request);
+                    self.send_to_store(request);
                 }
                 Effect::Committed(_) => {}
-                Effect::BecameLeader { epoch } => self.on_leading(now, epoch),
-                Effect::BecameFollower { leader } => self.on_following(leader),
+                Effect::BecameLeader { epoch } => self.on_became_leader(now, epoch),
+                Effect::BecameFollower { leader } => self.on_became_follower(leader),
                 Effect::ReadReady { id, index } => {
                     if let Some(reads) = self.reads.on_confirmed(id) {
-                        self.channels.apply.0.send_or_queue(ApplyIn::ReadAt { index, reads });
+                        self.send_to_apply(ApplyIn::ReadAt { index, reads });
                     }
                 }
                 Effect::ReadFailed { id } => self.reads.on_failed(id),
                 Effect::ReceiveDelta(base) => self.begin_receiving(base),
-                Effect::DeltaPart(bytes) => self.channels.apply.0.send_or_queue(ApplyIn::DeltaPart(bytes)),
+                Effect::DeltaPart(bytes) => self.send_to_apply(ApplyIn::DeltaPart(bytes)),
                 Effect::LoadSnapshot(base) => {
                     let root = self.transfers.sealed_root.take().expect("the store reports a root before its seal");
                     self.end_receiving(base.index);
                     self.snapshots.add(root.clone());
-                    self.apply_feed.set_loading(true);
-                    self.channels.apply.0.send_or_queue(ApplyIn::Load { base, root, is_local: false });
+                    self.apply_feed.is_loading = true;
+                    self.send_to_apply(ApplyIn::Load { base, root, is_local: false });
                 }
                 Effect::Rebased { base, obsolete } => self.snapshots.on_rebased(base, obsolete),
                 Effect::RemoveSnapshot(index) => {
                     self.snapshots.remove(index);
-                    self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index });
+                    self.send_to_store(StoreIn::SnapshotRemove { index });
                 }
                 Effect::DiscardSnapshot(index) => {
                     self.end_receiving(index);
                     self.snapshots.remove(index);
-                    self.channels.store.0.send_or_queue(StoreIn::SnapshotDiscard { index });
+                    self.send_to_store(StoreIn::SnapshotDiscard { index });
                 }
-                Effect::LookUpKeys { members } => self.channels.peer.0.send_or_queue(PeerIn::LookUpKeys(members)),
-                Effect::Disconnect(id) => self.channels.peer.0.send_or_queue(PeerIn::Disconnect(id)),
+                Effect::LookUpKeys { members } => self.send_to_peer(PeerIn::LookUpKeys(members)),
+                Effect::Disconnect(id) => self.send_to_peer(PeerIn::Disconnect(id)),
                 Effect::Log(message) => tracing::warn!(node = %self.replica.node_id(), "{message}"),
                 Effect::Alarm(reason) => tracing::error!(node = %self.replica.node_id(), "{reason}"),
                 Effect::Halt(reason) => self.halt_on_damage(reason),
@@ -108,28 +108,28 @@ impl Order {
     fn enable_local_reads(&mut self) {
         if self.announced.enable_local_reads() {
             let index = self.replica.leader_commit().max(Index(1));
-            self.channels.apply.0.send_or_queue(ApplyIn::MinReadIndex(index));
+            self.send_to_apply(ApplyIn::MinReadIndex(index));
         }
     }
 
-    pub(super) fn on_leading(&mut self, now: Nanos, epoch: Epoch) {
+    fn on_became_leader(&mut self, now: Nanos, epoch: Epoch) {
         self.enable_local_reads();
         tracing::info!(node = %self.replica.node_id(), %epoch, "leading");
         self.queue.clear();
-        self.snapshots.end_request();
+        self.snapshots.is_requested = false;
         self.level.begin_epoch();
         self.raise_level(now); // A new cluster must reach `OLDEST_LEVEL` before the first command of a client.
         self.next_check_at = now;
         self.timings.on_leader_change();
-        self.channels.apply.0.send_or_queue(ApplyIn::Leading(Some(epoch)));
-        self.channels.apply.0.send_or_queue(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
+        self.send_to_apply(ApplyIn::Leading(Some(epoch)));
+        self.send_to_apply(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
         self.resubmit();
     }
 
-    pub(super) fn on_following(&mut self, leader: Option<NodeId>) {
+    fn on_became_follower(&mut self, leader: Option<NodeId>) {
         self.queue.clear();
         self.timings.on_leader_change();
-        self.channels.apply.0.send_or_queue(ApplyIn::Leading(None));
+        self.send_to_apply(ApplyIn::Leading(None));
         if let Some(leader) = leader {
             tracing::info!(node = %self.replica.node_id(), %leader, epoch = %self.replica.promised(), "following");
             self.enable_local_reads();
@@ -143,7 +143,7 @@ impl Order {
         if let Some(commit) = self.replica.persistable_commit()
             && self.announced.update_commit(now, commit)
         {
-            self.channels.store.0.send_or_queue(StoreIn::Committed(commit));
+            self.send_to_store(StoreIn::Committed(commit));
         }
     }
 
@@ -157,15 +157,15 @@ impl Order {
         }
         if let Some(cluster_view) = self.announced.update_cluster_view(&self.replica, self.level.current()) {
             self.notify_edges(|| EdgeOut::ClusterView(cluster_view.clone()));
-            self.channels.apply.0.send_or_queue(ApplyIn::ClusterView(cluster_view));
+            self.send_to_apply(ApplyIn::ClusterView(cluster_view));
         }
-        self.disk_space.set_single_node(self.replica.config().members().len() == 1);
+        self.disk_space.volume.is_sole_voter.set((self.replica.config().members().len() == 1).into());
         self.replica.set_capacity(self.disk_space.capacity());
         if now >= self.next_check_at {
             self.next_check_at = now.plus(Nanos::from_millis(10));
             if self.replica.is_leader() {
                 self.check_capacity(now);
-                if self.disk_space.is_transfer_due(now) && !self.snapshots.is_requested() {
+                if self.disk_space.is_transfer_due(now) && !self.snapshots.is_requested {
                     self.transfer_if_full(now);
                 }
             }
@@ -176,21 +176,21 @@ impl Order {
         if self.snapshots.is_due(&self.limits)
             && let Some(above) = self.snapshots.request_checkpoint_once()
         {
-            self.channels.apply.0.send_or_queue(ApplyIn::Checkpoint { above });
+            self.send_to_apply(ApplyIn::Checkpoint { above });
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
         // When the log is full, retain nothing for lagging members. They must fetch a snapshot instead.
         let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
         let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
-        let retained_batches = if self.disk_space.is_log_full() {
+        let retained_batches = if self.disk_space.is_log_full {
             0
         } else {
             self.replica.log().tail_len_within(retained_batches, retained_bytes)
         };
         // Compact the log by moving its base to a newer checkpoint.
         if !self.snapshots.is_rebasing()
-            && let Some(base) = self.replica.next_base(retained_batches, !self.disk_space.is_log_full())
+            && let Some(base) = self.replica.next_base(retained_batches, !self.disk_space.is_log_full)
         {
             self.replica.rebase(now, base);
             self.execute_effects(now);
@@ -200,10 +200,8 @@ impl Order {
     /// Removes the log and the snapshots below `base`. This is safe only once `base` is durable in the superblock.
     pub(super) fn recycle(&mut self, base: Index) {
         while let Some((new_base, obsolete)) = self.snapshots.complete_rebase(base) {
-            self.channels.store.0.send_or_queue(StoreIn::Recycle { below: new_base.index.next() });
-            obsolete
-                .into_iter()
-                .for_each(|index| self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index }));
+            self.send_to_store(StoreIn::Recycle { below: new_base.index.next() });
+            obsolete.into_iter().for_each(|index| self.send_to_store(StoreIn::SnapshotRemove { index }));
         }
     }
 
@@ -223,7 +221,7 @@ impl Order {
             }
             Some((id, address.clone()))
         });
-        let others = addresses.collect();
+        let peers = addresses.collect();
         let local_addr = self.replica.config().member(self.replica.node_id());
         let local_addr = local_addr.and_then(|member| {
             let port = || member.address.rsplit_once(':')?.1.parse().ok();
@@ -232,7 +230,7 @@ impl Order {
             member.address.parse().ok().or_else(|| Some((Ipv4Addr::UNSPECIFIED, port()?).into()))
         });
         let (member_list, keys) = (MemberList::from_replica(&self.replica), self.replica.keys());
-        self.channels.peer.0.send_or_queue(PeerIn::Members { peers: others, local_addr, member_list, keys });
+        self.send_to_peer(PeerIn::Members { peers, local_addr, member_list, keys });
         let is_member = self.replica.config().contains(self.replica.member_id());
         if self.announced.update_membership(is_member) {
             // The leader ignored this node's commands until now. (Found by the simulator with native clients, seed 42.)
@@ -262,17 +260,8 @@ impl Order {
         tracing::error!(node = %self.replica.node_id(), "{reason}");
         if self.halt_reason.is_none() {
             self.halt_reason = Some(reason);
-            self.channels.peer.0.send_or_queue(PeerIn::Leave);
+            self.send_to_peer(PeerIn::Leave);
             self.notify_edges(|| EdgeOut::Serving(false));
-        }
-    }
-}
-
-impl From<Result<(), quorate_replica::ProposeError>> for AdminResponse {
-    fn from(result: Result<(), quorate_replica::ProposeError>) -> AdminResponse {
-        match result {
-            Ok(()) => AdminResponse::Done,
-            Err(rejection) => AdminResponse::Rejected(rejection.to_string()),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::Order;
 #[derive(Debug)]
 pub struct FeatureLevel {
     /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and at the beginning of the log.
-    applied: u16,
+    pub applied: u16,
     proposed: u16,
 }
 
@@ -21,10 +21,6 @@ impl FeatureLevel {
 
     pub fn current(&self) -> u16 {
         self.applied.max(OLDEST_LEVEL)
-    }
-
-    pub fn on_applied(&mut self, level: u16) {
-        self.applied = level;
     }
 
     /// Allows the next level to be proposed again, because an earlier epoch's proposal may have been lost.

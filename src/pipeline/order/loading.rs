@@ -11,9 +11,9 @@ impl Order {
     /// Loads the newest snapshot that has not been tried yet. The committed batches after it are then replayed. Returns false if
     /// no snapshot is left.
     pub(super) fn load_next_snapshot(&mut self) -> bool {
-        let Some((base, root)) = self.snapshots.next_to_load() else { return false };
-        self.apply_feed.set_loading(true);
-        self.channels.apply.0.send_or_queue(ApplyIn::Load { base, root, is_local: true });
+        let Some((base, root)) = self.snapshots.load_candidates.pop() else { return false };
+        self.apply_feed.is_loading = true;
+        self.send_to_apply(ApplyIn::Load { base, root, is_local: true });
         true
     }
 
@@ -30,6 +30,6 @@ impl Order {
         } else {
             self.replica.on_load_failed(now, base.index, &error);
         }
-        self.apply_feed.set_loading(self.replica.is_stateless());
+        self.apply_feed.is_loading = self.replica.is_stateless();
     }
 }

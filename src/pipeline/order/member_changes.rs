@@ -49,12 +49,8 @@ enum ChangeState {
 impl Order {
     pub(super) fn on_change_request(&mut self, now: Nanos, requester: Requester, change: MemberChange) {
         let deadline = now.plus(self.limits.read_timeout);
-        self.change_requests.push(ChangeRequest {
-            requester,
-            received_at: now,
-            deadline,
-            state: ChangeState::New(change),
-        });
+        let state = ChangeState::New(change);
+        self.change_requests.push(ChangeRequest { requester, received_at: now, deadline, state });
     }
 
     /// Handles the leader's response to a forwarded request.
@@ -100,7 +96,7 @@ impl Order {
                     // A member's absence proves its removal only if a committed configuration had it before.
                     let (_, committed) = self.replica.log().config_for(self.replica.commit());
                     let removed = match change {
-                        MemberChange::Remove { node } => committed.member(node).map(|m| m.id),
+                        MemberChange::Remove { node } => committed.member(node).map(|member| member.id),
                         _ => None,
                     };
                     self.outbox.push((leader, Msg::MemberChange { id, change }));
@@ -111,11 +107,9 @@ impl Order {
             // Watch the committed configuration instead of waiting for a response. A leader that removes itself may stop before
             // it responds, and the members no longer accept its messages.
             ChangeState::Forwarded { removed: Some(removed), .. } => {
-                let replica = &self.replica;
-                let (_, committed_config) = replica.log().config_for(replica.commit());
+                let (_, committed_config) = self.replica.log().config_for(self.replica.commit());
                 return committed_config.member(*removed).is_none().then_some(Verdict::Done);
             }
-            ChangeState::Forwarded { .. } => {}
             ChangeState::Planned(plan_index) => match self.replica.plan_progress(*plan_index) {
                 PlanProgress::New => {}
                 PlanProgress::Started | PlanProgress::Done => return Some(Verdict::Done),
@@ -124,7 +118,7 @@ impl Order {
             ChangeState::TransferringTo(transferee) if self.replica.leader() == Some(*transferee) => {
                 return Some(Verdict::Done);
             }
-            ChangeState::TransferringTo(_) => {}
+            ChangeState::Forwarded { .. } | ChangeState::TransferringTo(_) => {}
         }
         None
     }
@@ -133,10 +127,8 @@ impl Order {
     /// instead, the other nodes would first have to detect that there is no leader.
     fn transfer_if_leaving(&mut self, now: Nanos, target: &[MemberInfo]) -> bool {
         let will_vote = |id: NodeId| target.iter().any(|info| info.node == id && info.is_voter);
-        let transferee = self
-            .replica
-            .best_transferee()
-            .filter(|transferee| !will_vote(self.replica.node_id()) && will_vote(*transferee));
+        let is_leaving = !will_vote(self.replica.node_id());
+        let transferee = self.replica.best_transferee().filter(|transferee| is_leaving && will_vote(*transferee));
         transferee.is_some_and(|transferee| self.replica.transfer_leadership(now, transferee).is_ok())
     }
 
@@ -156,8 +148,9 @@ impl Order {
         }
         let config = self.replica.config();
         let member = change.node().and_then(|node| config.member(node));
-        let is_address_taken =
-            |address: &str| config.members().iter().any(|m| m.address == address && Some(m.id) != change.node());
+        let is_address_taken = |address: &str| {
+            config.members().iter().any(|other| other.address == address && Some(other.id) != change.node())
+        };
         let steps = match (change.clone(), member) {
             (MemberChange::Reconfigure { from, .. }, _) if from != member_infos(self.replica.config()) => {
                 return Err(Some(Verdict::Outdated));
@@ -173,8 +166,7 @@ impl Order {
             (MemberChange::Add { node, address, is_voter }, None) => {
                 // Only one permanent learner is allowed. A learner whose promotion is already planned does not count.
                 let stays_learner = |member: &Member| {
-                    let is_voter = Step::Promote { id: member.id };
-                    member.role == Role::Learner && !config.plan.steps.contains(&is_voter)
+                    member.role == Role::Learner && !config.plan.steps.contains(&Step::Promote { id: member.id })
                 };
                 if !is_voter && config.members().iter().any(stays_learner) {
                     return Err(Some(Verdict::TooManyLearners));
@@ -241,21 +233,17 @@ fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Ve
     let (early_removals, late_removals): (Vec<_>, Vec<_>) =
         removed.partition(|member| target.iter().any(|info| info.address == member.address));
     let remove = |member: &Member| Step::Remove { id: member.id };
-    let early_removals = early_removals.into_iter().map(remove);
-    early_removals
-        .chain(additions)
-        .chain(promotions)
-        .chain(demotions)
-        .chain(late_removals.into_iter().map(remove))
-        .collect()
+    let [early_removals, late_removals] =
+        [early_removals, late_removals].map(|members| Vec::from_iter(members.into_iter().map(remove)));
+    [early_removals, additions, promotions, demotions, late_removals].concat()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn member_info(node: u8, votes: bool, address: &str) -> MemberInfo {
-        MemberInfo { node: NodeId(node), is_voter: votes, address: address.into() }
+    fn member_info(node: u8, is_voter: bool, address: &str) -> MemberInfo {
+        MemberInfo { node: NodeId(node), is_voter, address: address.into() }
     }
 
     #[test]

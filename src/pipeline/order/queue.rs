@@ -51,8 +51,8 @@ impl UnappliedProposals {
     /// Drops the proposals of `edge_id` that are fully applied, given its last applied sequence `up_to`.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
-        while proposals.front().is_some_and(|proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1)
-        {
+        let is_applied = |proposal: &Proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1;
+        while proposals.front().is_some_and(is_applied) {
             proposals.pop_front();
         }
     }
@@ -199,19 +199,18 @@ pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) ->
     }
     let (mut proposals, mut next_sequence, mut rest) = (Vec::new(), first_sequence, &commands[..]);
     while !rest.is_empty() {
-        let (start, mut taken_bytes, mut count) = (rest, 0, 0);
+        // Take commands while they fit, and always at least one.
+        let (start, mut count) = (rest, 0);
         while !rest.is_empty() {
-            let previous_rest = rest;
-            skip_command(&mut rest);
-            let length = start.len() - rest.len();
-            if count > 0 && length > max_bytes {
-                rest = previous_rest;
+            let mut after_command = rest;
+            skip_command(&mut after_command);
+            if count > 0 && start.len() - after_command.len() > max_bytes {
                 break;
             }
-            taken_bytes = length;
+            rest = after_command;
             count += 1;
         }
-        let commands = Arc::new(start[..taken_bytes].to_vec());
+        let commands = Arc::new(start[..start.len() - rest.len()].to_vec());
         proposals.push(Proposal { origin, first_sequence: next_sequence, count, commands, arrived_at });
         next_sequence += u64::from(count);
     }

@@ -20,9 +20,6 @@ struct ReadGroup {
 
 #[derive(Debug)]
 pub struct ReadIndexQueue {
-    /// Reads of this turn.
-    incoming: Vec<Reads>,
-    keep_alives: KeepAlives,
     /// Reads without a request in flight, because there is no leader or their request failed. Oldest first.
     unsent: VecDeque<ReadGroup>,
     in_flight: BTreeMap<u64, ReadGroup>,
@@ -32,13 +29,8 @@ pub struct ReadIndexQueue {
 impl ReadIndexQueue {
     /// Ids are derived from `boot`, so that a late response to an earlier boot's request cannot confirm newer reads.
     pub fn new(boot: BootCount) -> ReadIndexQueue {
-        ReadIndexQueue {
-            incoming: Vec::new(),
-            keep_alives: Vec::new(),
-            unsent: VecDeque::new(),
-            in_flight: BTreeMap::new(),
-            next_id: (boot.0 >> 8) << 40, // The high bits are partly random and partly the boot count.
-        }
+        let next_id = (boot.0 >> 8) << 40; // The high bits are partly random and partly the boot count.
+        ReadIndexQueue { unsent: VecDeque::new(), in_flight: BTreeMap::new(), next_id }
     }
 
     /// Returns a fresh id for a forwarded membership change.
@@ -47,24 +39,9 @@ impl ReadIndexQueue {
         self.next_id
     }
 
-    pub fn push(&mut self, reads: Reads) {
-        self.incoming.push(reads);
-    }
-
-    /// Adds keep-alives of this turn.
-    pub fn add_keep_alives(&mut self, keep_alives: KeepAlives) {
-        self.keep_alives.extend(keep_alives);
-    }
-
-    /// Queues this turn's reads and keep-alives as one group. If there are no reads, returns the keep-alives for the caller to
-    /// send now.
-    pub fn finish_group(&mut self, now: Nanos) -> KeepAlives {
-        let (reads, keep_alives) = (std::mem::take(&mut self.incoming), std::mem::take(&mut self.keep_alives));
-        if reads.is_empty() {
-            return keep_alives;
-        }
+    /// Queues the reads and the keep-alives of one turn as a group.
+    pub fn push(&mut self, now: Nanos, reads: Vec<Reads>, keep_alives: KeepAlives) {
         self.unsent.push_back(ReadGroup { reads, keep_alives, queued_at: now });
-        KeepAlives::new()
     }
 
     /// Whether any reads need a read index request.
@@ -135,9 +112,8 @@ mod tests {
     }
 
     fn submit_read(queue: &mut ReadIndexQueue, tag: u64) -> u64 {
-        let item = ReadItem { tag, realm: 1, end: 0, after_sequence: 0, ..ReadItem::default() };
-        queue.push(Reads { edge_id: 0, items: vec![item], queries: vec![] });
-        queue.finish_group(Nanos(tag));
+        let items = vec![ReadItem { tag, ..ReadItem::default() }];
+        queue.push(Nanos(tag), vec![Reads { items, ..Reads::default() }], Vec::new());
         queue.start_request().0
     }
 
@@ -157,7 +133,7 @@ mod tests {
 
         let later_requests = [4, 5].map(|tag| submit_read(&mut queue, tag));
         queue.on_failed(later_requests[0]);
-        assert!(queue.on_confirmed(later_requests[1]).is_none(), "it waits for the one in front");
+        assert!(queue.on_confirmed(later_requests[1]).is_none(), "it waits for the failed request");
         assert!(queue.has_unsent());
         queue.on_failed(request_ids[2]);
         let (retry_id, _) = queue.start_request();
@@ -168,11 +144,7 @@ mod tests {
     #[test]
     fn keep_alives_are_resent_with_the_reads_behind_them() {
         let mut queue = ReadIndexQueue::new(BootCount(1));
-        queue.add_keep_alives(vec![(5, 1)]);
-        assert_eq!(queue.finish_group(Nanos(1)), [(5, 1)], "no read follows the keep-alive");
-        queue.add_keep_alives(vec![(5, 2)]);
-        queue.push(Reads { edge_id: 0, items: vec![], queries: vec![] });
-        assert_eq!(queue.finish_group(Nanos(2)), []);
+        queue.push(Nanos(2), vec![Reads::default()], vec![(5, 2)]);
         let (request_id, keep_alives) = queue.start_request();
         assert_eq!(keep_alives, [(5, 2)]);
         queue.on_failed(request_id);

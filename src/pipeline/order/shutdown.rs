@@ -19,12 +19,12 @@ pub(super) struct Shutdown {
 
 impl Order {
     pub fn stop(&mut self, now: Nanos) {
-        let is_large = self.disk_space.state_size() > self.limits.shutdown_checkpoint_bytes;
+        let is_large = self.disk_space.state_size > self.limits.shutdown_checkpoint_bytes;
         let checkpoint_target = Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {
-            self.channels.store.0.send_or_queue(StoreIn::Unthrottle { index: None });
-            self.channels.apply.0.send_or_queue(ApplyIn::Checkpoint { above: index.prev() });
+            self.send_to_store(StoreIn::Unthrottle { index: None });
+            self.send_to_apply(ApplyIn::Checkpoint { above: index.prev() });
         }
         if self.replica.is_leader()
             && let Some(transferee) = self.replica.best_transferee()

@@ -1,4 +1,5 @@
-//! Tracks this node's checkpoints, which the replica calls snapshots: when the next one is due, and how much log is retained below them.
+//! Tracks this node's checkpoints, which the replica calls snapshots. Decides when the next checkpoint is due, and how much log
+//! is retained below the checkpoints.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,22 +13,22 @@ use super::OrderLimits;
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SnapshotTracker {
     /// The roots of the sealed checkpoints, by index.
     roots: BTreeMap<Index, Arc<Root>>,
     /// Checkpoints that the state can be loaded from at startup. The last element is tried first.
-    load_candidates: Vec<(Base, Arc<Root>)>,
+    pub load_candidates: Vec<(Base, Arc<Root>)>,
     /// The cumulative bytes of log, as counted by the store stage.
     log_bytes: u64,
     /// The index of each recent snapshot, and the value of `log_bytes` at that index.
     log_positions: VecDeque<(Index, u64)>,
     /// Leader only: a snapshot was proposed and has neither completed nor failed.
-    is_requested: bool,
+    pub is_requested: bool,
     /// A checkpoint was requested from the apply stage and has not started yet.
     is_checkpoint_requested: bool,
     /// The earliest time to propose the next snapshot, used to back off after a failure.
-    not_before: Nanos,
+    pub not_before: Nanos,
     /// New bases that are not yet durable in the superblock, each with the snapshots that it makes obsolete. Oldest first.
     pending_rebases: VecDeque<(Base, Vec<Index>)>,
 }
@@ -35,16 +36,8 @@ pub struct SnapshotTracker {
 impl SnapshotTracker {
     /// `checkpoints` lists the loadable checkpoints, oldest first. `log_bytes` is the size of the log above its base.
     pub fn new(checkpoints: Vec<(Base, Arc<Root>)>, log_bytes: u64) -> SnapshotTracker {
-        SnapshotTracker {
-            roots: checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect(),
-            load_candidates: checkpoints,
-            log_bytes,
-            log_positions: VecDeque::new(),
-            is_requested: false,
-            is_checkpoint_requested: false,
-            not_before: Nanos(0),
-            pending_rebases: VecDeque::new(),
-        }
+        let roots = checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect();
+        SnapshotTracker { roots, load_candidates: checkpoints, log_bytes, ..SnapshotTracker::default() }
     }
 
     pub fn add(&mut self, root: Arc<Root>) {
@@ -64,34 +57,9 @@ impl SnapshotTracker {
         self.roots.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
-    pub fn is_requested(&self) -> bool {
-        self.is_requested
-    }
-
     /// Whether a snapshot may be proposed now. Only one is proposed at a time, and none before `not_before`.
     pub fn can_request(&self, now: Nanos) -> bool {
         !self.is_requested && now >= self.not_before
-    }
-
-    pub fn begin_request(&mut self) {
-        self.is_requested = true;
-    }
-
-    pub fn end_request(&mut self) {
-        self.is_requested = false;
-    }
-
-    pub fn pause_until(&mut self, until: Nanos) {
-        self.not_before = until;
-    }
-
-    pub fn next_to_load(&mut self) -> Option<(Base, Arc<Root>)> {
-        self.load_candidates.pop()
-    }
-
-    /// Discards the remaining candidates once the state is loaded.
-    pub fn end_loading(&mut self) {
-        self.load_candidates.clear();
     }
 
     /// Updates the cumulative size of the log. A decrease after a truncation is ignored.
@@ -113,7 +81,7 @@ impl SnapshotTracker {
         (!std::mem::replace(&mut self.is_checkpoint_requested, true)).then_some(last.max(self.newest()))
     }
 
-    /// Whether the log has grown enough since the last snapshot, so that another one adds only a fifth to what the disk writes.
+    /// Whether the log has grown enough since the last snapshot, so that another one adds at most a fifth to the disk writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
         let threshold = limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
@@ -137,6 +105,7 @@ impl SnapshotTracker {
 
     /// Records a pending move of the log's base. The `obsolete` snapshots are removed once the new base is durable.
     pub fn on_rebased(&mut self, base: Base, obsolete: Vec<Index>) {
+        assert!(obsolete.iter().all(|index| *index < base.index), "a checkpoint at or above the base would be removed");
         self.pending_rebases.push_back((base, obsolete));
     }
 

@@ -2,7 +2,7 @@
 
 use quorate_base::Nanos;
 use quorate_journal::{BatchBuilder, flag};
-use quorate_replica::PlanProgress;
+use quorate_replica::{PlanProgress, ProposeError};
 
 use super::Order;
 use crate::message::{AdminRequest, AdminResponse, ApplyIn, Status};
@@ -22,7 +22,7 @@ impl Order {
             serving: self.announced.is_serving(),
             is_bootstrapped: !log.config_for(self.replica.commit()).1.has_unknown_incarnations(),
             leader_commit: self.replica.leader_commit(),
-            applied: self.apply_feed.applied(),
+            applied: self.apply_feed.applied,
             durable: self.replica.durable(),
             last_index: log.last_index(),
             base: log.base().index,
@@ -46,14 +46,17 @@ impl Order {
     }
 
     pub(super) fn handle_admin_requests(&mut self, now: Nanos, wall_ms: u64) {
+        let reject = |error: ProposeError| AdminResponse::Rejected(error.to_string());
         while self.channels.admin_responses.free_slots() > 0
             && let Some((id, request)) = self.channels.admin_requests.try_recv()
         {
             let response = match request {
                 AdminRequest::Status => AdminResponse::Status(Box::new(self.status(now))),
-                AdminRequest::Traces(query) => AdminResponse::Traces(self.timings.traces(&query)),
+                AdminRequest::Traces(query) => AdminResponse::Traces(self.timings.traces.query(&query)),
                 AdminRequest::TransferLeadership(to) => match to.or_else(|| self.replica.best_transferee()) {
-                    Some(transferee) => self.replica.transfer_leadership(now, transferee).into(),
+                    Some(transferee) => {
+                        self.replica.transfer_leadership(now, transferee).map_or_else(reject, |()| AdminResponse::Done)
+                    }
                     None => AdminResponse::Rejected("no follower is ready to become the leader".into()),
                 },
                 AdminRequest::ChangeMembers(steps) => match self.replica.begin_plan(now, wall_ms, steps) {
@@ -61,17 +64,15 @@ impl Order {
                         self.plan_waiters.push((id, plan_index));
                         continue;
                     }
-                    Err(rejection) => AdminResponse::Rejected(rejection.to_string()),
+                    Err(error) => reject(error),
                 },
                 AdminRequest::Freeze(result_slot) => {
-                    self.channels.apply.0.send_or_queue(ApplyIn::Freeze(result_slot));
+                    self.send_to_apply(ApplyIn::Freeze(result_slot));
                     AdminResponse::Done
                 }
                 AdminRequest::Snapshot => {
-                    match self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT) {
-                        Ok(index) => AdminResponse::ProposedAt(index),
-                        Err(rejection) => AdminResponse::Rejected(rejection.to_string()),
-                    }
+                    let result = self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT);
+                    result.map_or_else(reject, AdminResponse::ProposedAt)
                 }
             };
             self.channels.admin_responses.send((id, response));
@@ -118,12 +119,10 @@ impl Order {
     pub fn describe_progress(&self) -> String {
         let (in_flight, unsent) = self.reads.counts();
         format!(
-            "order: {:?}, {} messages queued, {} read index requests, {} reads without one, log full {}",
+            "order: {:?}, {} messages queued, {in_flight} read index requests, {unsent} reads without one, log full {}",
             self.apply_feed,
             self.queue.len(),
-            in_flight,
-            unsent,
-            self.disk_space.is_log_full()
+            self.disk_space.is_log_full
         )
     }
 

@@ -1,8 +1,8 @@
 //! Measures how long batches take to commit, to reach the disk, and to be applied.
 
-use quorate_base::{Index, Nanos, NodeId};
+use quorate_base::{Index, Nanos};
 use quorate_journal::{Batch, BatchHeader};
-use quorate_observe::{LatencyTracker, SharedHistogram, Trace, TraceQuery, Traces};
+use quorate_observe::{LatencyTracker, SharedHistogram, Trace, Traces};
 
 /// Records each event of a batch in both the histograms and the traces, so that the two agree.
 #[derive(Debug, Default)]
@@ -10,7 +10,7 @@ pub struct BatchTimings {
     commit: LatencyTracker,
     disk: LatencyTracker,
     apply: LatencyTracker,
-    traces: Traces,
+    pub traces: Traces,
     /// The last log index at startup. Replayed batches are not timed, because replay queues many at once and would skew the
     /// latencies.
     replay_end: Index,
@@ -40,10 +40,6 @@ impl BatchTimings {
         self.traces.on_durable(now, up_to);
     }
 
-    pub fn on_follower_ack(&mut self, now: Nanos, from: NodeId, durable: Index) {
-        self.traces.on_follower_ack(now, from, durable);
-    }
-
     pub fn on_committed(&mut self, now: Nanos, up_to: Index) {
         self.commit.end(up_to.0, now);
         self.traces.on_committed(now, up_to);
@@ -67,17 +63,13 @@ impl BatchTimings {
     }
 
     /// Publishes the histograms that are due. Returns when to call again.
-    pub fn publish(&mut self, now: Nanos) -> Option<Nanos> {
-        [&mut self.commit, &mut self.disk, &mut self.apply].map(|tracker| tracker.publish(now)).into_iter().min()
+    pub fn publish(&mut self, now: Nanos) -> Nanos {
+        self.commit.publish(now).min(self.disk.publish(now)).min(self.apply.publish(now))
     }
 
     pub fn latencies(&self) -> [(&'static str, SharedHistogram); 3] {
         let BatchTimings { commit, disk, apply, .. } = self;
         [("commit", commit), ("disk", disk), ("apply", apply)].map(|(name, tracker)| (name, tracker.published()))
-    }
-
-    pub fn traces(&self, query: &TraceQuery) -> Vec<Trace> {
-        self.traces.query(query)
     }
 
     /// The first batch that is not on this node's disk yet, and how long it has waited.

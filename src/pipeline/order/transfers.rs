@@ -23,27 +23,22 @@ pub(super) struct Transfers {
 
 impl Order {
     /// Handles a peer's request for part of a checkpoint delta. Transfers survive leader changes.
-    pub(super) fn on_delta_request(&mut self, now: Nanos, from: NodeId, (index, since): (Index, Index), offset: u64) {
+    pub(super) fn on_delta_request(&mut self, now: Nanos, from: NodeId, index: Index, since: Index, offset: u64) {
         self.replica.on_fetch_progress(now, from, index);
         if let Some(root) = self.snapshots.root(index) {
-            self.channels.apply.0.send_or_queue(ApplyIn::SendDeltaPart {
-                to: from,
-                root,
-                since,
-                part: offset / PART_BYTES as u64,
-            });
+            self.send_to_apply(ApplyIn::SendDeltaPart { to: from, root, since, part: offset / PART_BYTES as u64 });
         }
     }
 
     pub(super) fn begin_receiving(&mut self, base: Base) {
         self.transfers.attempt += 1;
         self.transfers.receiving = Some(base.index);
-        self.channels.apply.0.send_or_queue(ApplyIn::ReceiveDelta(Some((self.transfers.attempt, base))));
+        self.send_to_apply(ApplyIn::ReceiveDelta(Some((self.transfers.attempt, base))));
     }
 
     pub(super) fn end_receiving(&mut self, index: Index) {
         if self.transfers.receiving.take_if(|receiving| *receiving == index).is_some() {
-            self.channels.apply.0.send_or_queue(ApplyIn::ReceiveDelta(None));
+            self.send_to_apply(ApplyIn::ReceiveDelta(None));
         }
     }
 
@@ -59,7 +54,7 @@ impl Order {
                 if let StoreIn::CheckpointRoot { .. } = request {
                     self.replica.on_delta_received();
                 }
-                self.channels.store.0.send_or_queue(request);
+                self.send_to_store(request);
             }
         }
         self.execute_effects(now);
@@ -71,7 +66,7 @@ impl Order {
         self.execute_effects(now);
         let root = self.transfers.sealed_root.take();
         if !is_fetched || !verified {
-            self.channels.apply.0.send_or_queue(ApplyIn::SnapshotSealed { index, root });
+            self.send_to_apply(ApplyIn::SnapshotSealed { index, root });
         }
     }
 
@@ -85,7 +80,8 @@ impl Order {
         let volume = &self.disk_space.volume;
         if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)
         {
-            self.channels.apply.0.send_or_queue(ApplyIn::LeavesDamaged(std::mem::take(&mut volume.damage().reported)));
+            let leaves = std::mem::take(&mut volume.damage().reported);
+            self.send_to_apply(ApplyIn::LeavesDamaged(leaves));
         }
     }
 

@@ -294,32 +294,19 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId};
-    use quorate_replica::PeerState;
+    use quorate_base::BootCount;
 
     use super::*;
+    use crate::peer::tests::hello;
 
     fn authenticator(secrets: &str, seed: u8) -> Authenticator {
         let secrets = Some(Secrets::new(secrets.as_bytes(), false).unwrap());
         Authenticator { secrets, ..Authenticator::new(Some(Arc::new(DirKey::from_seed(&[seed; 32]))), [seed; 32]) }
     }
 
-    fn hello() -> Hello {
-        Hello {
-            cluster: ClusterId(3),
-            from: MemberId { id: NodeId(1), incarnation: Incarnation(1) },
-            to: NodeId(2),
-            peer_state: PeerState { boot: BootCount(9), promised: Epoch(7), last_index: Index(5), max_level: 3 },
-            connection_seq: 3,
-            address: None,
-            nonce: None,
-            signature: None,
-        }
-    }
-
     fn handshake(caller: &str, callee: &str, tamper: impl Fn(&mut Hello)) -> Result<(), &'static str> {
         let (mut caller, mut callee) = (authenticator(caller, 1), authenticator(callee, 2));
-        let mut hello = caller.sign_hello(hello());
+        let mut hello = caller.sign_hello(hello(2, 3));
         let (local_nonce, mut challenge) = (callee.next_nonce(), Vec::new());
         let secrets = callee.secrets.as_ref().unwrap();
         Authenticator::write_challenge(secrets, hello.cluster, &hello.nonce.unwrap(), &local_nonce, &mut challenge);
@@ -343,12 +330,10 @@ mod tests {
         assert_eq!(handshake(OLD_SECRET, OLD_SECRET, |_| {}), Ok(()));
         assert!(handshake(NEW_SECRET, OLD_SECRET, |_| {}).is_err());
         assert!(handshake(OLD_SECRET, OLD_SECRET, |hello| hello.from.id = NodeId(3)).is_err());
-        assert!(handshake(OLD_SECRET, OLD_SECRET, |hello| hello.peer_state.boot = BootCount(1)).is_err());
+        assert!(handshake(OLD_SECRET, OLD_SECRET, |hello| hello.peer_state.boot = BootCount(2)).is_err());
         let other_signature = DirKey::from_seed(&[3; 32]).sign("hello", &[]);
-        assert_eq!(
-            handshake(OLD_SECRET, OLD_SECRET, |hello| hello.signature = Some(other_signature)),
-            Err(BAD_SIGNATURE)
-        );
+        let result = handshake(OLD_SECRET, OLD_SECRET, |hello| hello.signature = Some(other_signature));
+        assert_eq!(result, Err(BAD_SIGNATURE));
         let mut auth = authenticator(OLD_SECRET, 1);
         assert_ne!(auth.next_nonce(), auth.next_nonce());
     }
@@ -356,7 +341,7 @@ mod tests {
     #[test]
     fn a_hello_without_a_challenge_is_signed_as_a_whole() {
         let mut auth = Authenticator { secrets: None, ..authenticator(OLD_SECRET, 1) };
-        let hello = auth.sign_hello(hello());
+        let hello = auth.sign_hello(hello(2, 3));
         assert_eq!(verify_hello(&hello), Ok(auth.key.map(|key| key.fingerprint())));
         assert_eq!(verify_hello(&Hello { connection_seq: 4, ..hello }), Err(BAD_SIGNATURE));
         assert_eq!(verify_hello(&Hello { signature: None, ..hello }), Ok(None));
@@ -365,18 +350,14 @@ mod tests {
     /// In each step of a rotation, some nodes already have the new list of secrets and others do not.
     #[test]
     fn handshake_succeeds_during_secret_rotation() {
-        let steps = [
-            OLD_SECRET.to_owned(),
-            format!("{OLD_SECRET}\n{NEW_SECRET}\n"),
-            format!("{NEW_SECRET}\n{OLD_SECRET}"),
-            NEW_SECRET.to_owned(),
-        ];
+        let [old_first, new_first] = [format!("{OLD_SECRET}\n{NEW_SECRET}\n"), format!("{NEW_SECRET}\n{OLD_SECRET}")];
+        let steps = [OLD_SECRET, &old_first, &new_first, NEW_SECRET];
         for step in steps.windows(2) {
             for [caller, callee] in [[0, 1], [1, 0]] {
-                assert_eq!(handshake(&step[caller], &step[callee], |_| {}), Ok(()), "{step:?}");
+                assert_eq!(handshake(step[caller], step[callee], |_| {}), Ok(()), "{step:?}");
             }
         }
-        assert!(handshake(&steps[0], &steps[3], |_| {}).is_err());
+        assert!(handshake(steps[0], steps[3], |_| {}).is_err());
         assert!(Secrets::new(b"the secret of old\nshort", false).is_err() && Secrets::new(b"\n", false).is_err());
     }
 }

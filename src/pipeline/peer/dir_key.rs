@@ -25,10 +25,8 @@ impl DirKey {
     pub fn sign(&self, purpose: &str, parts: &[&[u8]]) -> KeySignature {
         let public_key = self.0.public_key().as_ref().try_into().expect("Ed25519's keys have 32 bytes");
         let signature = self.0.sign(&signing_message(purpose, parts));
-        KeySignature {
-            public_key,
-            signature: signature.as_ref().try_into().expect("Ed25519's signatures have 64 bytes"),
-        }
+        let signature = signature.as_ref().try_into().expect("Ed25519's signatures have 64 bytes");
+        KeySignature { public_key, signature }
     }
 }
 

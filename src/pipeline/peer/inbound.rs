@@ -33,13 +33,13 @@ pub struct Inbound {
     pub admin_query: Option<AdminQuery>,
     /// Output that is sent when the send in flight is done.
     pub reply: Vec<u8>,
-    pub sending: bool,
+    pub is_sending: bool,
 }
 
 impl Inbound {
     pub fn flush_reply(&mut self, conn: ConnId, net: &mut impl Net) {
-        if !self.sending && !self.reply.is_empty() {
-            self.sending = true;
+        if !self.is_sending && !self.reply.is_empty() {
+            self.is_sending = true;
             net.send(conn, std::mem::take(&mut self.reply));
         }
     }
@@ -158,34 +158,18 @@ impl Peers {
     /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer
     /// ones, and promises are valid only if messages arrive in the order in which they were sent.
     pub(super) fn close_older_connections(&mut self, from: MemberId, net: &mut impl Net) {
-        self.inbounds.retain(|conn, inbound| {
-            let is_older = inbound.sender == Some(from);
-            if is_older {
-                net.close(*conn);
-            }
-            !is_older
-        });
+        close_matching(&mut self.inbounds, net, |inbound| inbound.sender == Some(from));
     }
 
     /// Closes the connections that were admitted before this node knew their members' keys, and that lack those keys.
     pub(super) fn close_wrong_key_connections(&mut self, net: &mut impl Net) {
-        self.inbounds.retain(|conn, inbound| {
-            let is_mismatch = inbound.sender.is_some_and(|from| has_wrong_key(&self.keys, from, inbound.key));
-            if is_mismatch {
-                net.close(*conn);
-            }
-            !is_mismatch
+        close_matching(&mut self.inbounds, net, |inbound| {
+            inbound.sender.is_some_and(|from| has_wrong_key(&self.keys, from, inbound.key))
         });
     }
 
     pub(super) fn disconnect(&mut self, id: NodeId, net: &mut impl Net) {
-        self.inbounds.retain(|conn, inbound| {
-            let is_target = inbound.sender.is_some_and(|from| from.id == id);
-            if is_target {
-                net.close(*conn);
-            }
-            !is_target
-        });
+        close_matching(&mut self.inbounds, net, |inbound| inbound.sender.is_some_and(|from| from.id == id));
     }
 
     pub(super) fn on_inbound_closed(&mut self, inbound: &Inbound, net: &mut impl Net) {
@@ -193,12 +177,13 @@ impl Peers {
         if has_inbound_from(&self.inbounds, id) || !self.links.get(&id).is_some_and(|link| link.is_non_member) {
             return;
         }
-        let link = self.links.remove(&id).expect("checked above");
-        if let Some(conn) = link.state.conn() {
-            net.close(conn);
-            self.notify_order(PeerOut::Down { id, refused: false });
-        }
+        self.remove_link(id, net);
     }
+}
+
+/// Closes and removes the connections that `predicate` selects.
+fn close_matching(inbounds: &mut BTreeMap<ConnId, Inbound>, net: &mut impl Net, predicate: impl Fn(&Inbound) -> bool) {
+    inbounds.extract_if(.., |_, inbound| predicate(inbound)).for_each(|(conn, _)| net.close(conn));
 }
 
 /// Whether `id` is connected to this node.

@@ -10,12 +10,13 @@ use super::{REDIAL_DELAY, REDIAL_DELAY_MAX};
 /// The connection that this node dials, and on which it sends.
 #[derive(Debug)]
 pub struct Link {
-    /// As in the configuration: a host name or an IP address, and the port.
+    /// The peer's host name or IP address, and its port.
     pub address: String,
     pub state: LinkState,
     /// The number of the `PeerOut::Up` event that announced the current connection.
     pub number: u64,
     pub outbox: Vec<u8>,
+    /// Whether a send is in flight.
     pub in_flight: bool,
     /// The buffer that is not in flight.
     pub spare_buffer: Vec<u8>,

@@ -85,11 +85,8 @@ mod tests {
         let mut stats = LinkStats::default();
         let send = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
             stats.now = Nanos(time);
-            let needs_response = true;
-            stats.on_sent(
-                PEER,
-                &Msg::Append(Append { epoch: Epoch(epoch), read_round, needs_response, ..Append::default() }),
-            );
+            let append = Append { epoch: Epoch(epoch), read_round, needs_response: true, ..Append::default() };
+            stats.on_sent(PEER, &Msg::Append(append));
         };
         let receive = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
             stats.now = Nanos(time);

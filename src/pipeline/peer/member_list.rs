@@ -28,11 +28,8 @@ impl MemberList {
     /// Encodes the response: `cluster u128 | membership | this node's key 16`. Release 0.3.0 sends no keys, and ignores them.
     pub fn encode(&self, cluster: ClusterId, key: Option<Fingerprint>, out: &mut Vec<u8>) {
         let redact = |member: &Member| {
-            let is_unknown = member.incarnation == Incarnation::UNKNOWN;
-            Member {
-                incarnation: if is_unknown { Incarnation::UNKNOWN } else { REDACTED_INCARNATION },
-                ..member.clone()
-            }
+            let is_known = member.incarnation != Incarnation::UNKNOWN;
+            Member { incarnation: if is_known { REDACTED_INCARNATION } else { Incarnation::UNKNOWN }, ..member.clone() }
         };
         let mut body = cluster.0.to_le_bytes().to_vec();
         Membership::new(self.0.members().iter().map(redact).collect()).encode(&mut body);
@@ -70,10 +67,8 @@ mod tests {
         }
         let (cluster, decoded) = MemberList::decode(queries::decode_response(&bytes).unwrap().unwrap()).unwrap();
         assert_eq!((cluster, decoded.members().len()), (ClusterId(7), 3));
-        assert!(
-            decoded.members().iter().all(|member| member.incarnation == REDACTED_INCARNATION),
-            "a real incarnation would allow impersonation"
-        );
+        // A real incarnation would allow impersonation.
+        assert!(decoded.members().iter().all(|member| member.incarnation == REDACTED_INCARNATION));
         assert!(queries::decode_response(b"HTTP/1.1 400").is_err());
     }
 }

@@ -49,6 +49,15 @@ impl Peers {
         }
     }
 
+    /// Removes the link to node `id`. If the link has a connection, closes it and notifies the order stage.
+    pub(super) fn remove_link(&mut self, id: NodeId, net: &mut impl Net) {
+        if let Some(conn) = self.links.remove(&id).and_then(|link| link.state.conn()) {
+            net.close(conn);
+            self.notify_order(PeerOut::Down { id, refused: false });
+        }
+    }
+
+    /// Adds and removes links so that they match `members`.
     pub(super) fn update_links(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
         let address_of = |id: &NodeId| members.iter().find(|member| member.0 == *id).map(|member| &member.1);
         let mut removed = Vec::new();
@@ -74,21 +83,13 @@ impl Peers {
         for (id, link) in self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address) {
             if let Some(conn) = link.state.conn() {
                 net.close(conn);
-                *link = Link {
-                    is_non_member: link.is_non_member,
-                    recipient: link.recipient,
-                    ..Link::new(std::mem::take(&mut link.address), now)
-                };
+                let Link { is_non_member, recipient, .. } = *link;
+                *link = Link { is_non_member, recipient, ..Link::new(std::mem::take(&mut link.address), now) };
                 redialled.push(*id);
             }
         }
         redialled.into_iter().for_each(|id| self.notify_order(PeerOut::Down { id, refused: false }));
-        for id in removed {
-            if let Some(conn) = self.links.remove(&id).and_then(|link| link.state.conn()) {
-                net.close(conn);
-                self.notify_order(PeerOut::Down { id, refused: false });
-            }
-        }
+        removed.into_iter().for_each(|id| self.remove_link(id, net));
         for (id, address) in members {
             self.links.entry(id).or_insert_with(|| Link::new(address, now));
         }

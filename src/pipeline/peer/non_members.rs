@@ -9,7 +9,7 @@ use quorate_base::{Fingerprint, MEMBERS_MAX, MemberId, Nanos, NodeId};
 use quorate_replica::{FRAME_MAX, Msg};
 
 use super::link::{Link, LinkState};
-use super::{NON_MEMBER_LINKS_MAX, Peers};
+use super::{Inbound, NON_MEMBER_LINKS_MAX, Peers};
 
 /// The maximum number of inbound connections from non-members. It includes `MEMBERS_MAX`, because a joining node treats all
 /// members as non-members.
@@ -21,18 +21,11 @@ const BATCH_PADDING: usize = 4096;
 
 #[derive(Debug, Default)]
 pub struct NonMemberBudget {
-    channel_capacity: usize,
-    /// Counts all messages for the order stage.
+    /// The number of messages sent to the order stage so far, from members and non-members.
     pub message_count: u64,
     /// The sequence numbers and sizes of the non-members' waiting messages, and the sum of the sizes.
     queued: VecDeque<(u64, usize)>,
     queued_bytes: usize,
-}
-
-impl NonMemberBudget {
-    pub fn new(channel_capacity: usize) -> NonMemberBudget {
-        NonMemberBudget { channel_capacity, ..NonMemberBudget::default() }
-    }
 }
 
 impl Peers {
@@ -64,11 +57,8 @@ impl Peers {
     /// their incomplete frames exceed `BYTES_MAX`.
     pub(super) fn evict_non_members(&mut self, net: &mut impl Net) {
         loop {
-            let non_members = || {
-                self.inbounds
-                    .iter()
-                    .filter(|(_, inbound)| inbound.sender.is_some_and(|sender| self.is_non_member(sender)))
-            };
+            let is_non_member = |inbound: &Inbound| inbound.sender.is_some_and(|sender| self.is_non_member(sender));
+            let non_members = || self.inbounds.iter().filter(|(_, inbound)| is_non_member(inbound));
             let victim = if non_members().count() > INBOUNDS_MAX {
                 non_members().min_by_key(|(_, inbound)| inbound.accepted_at)
             } else if non_members().map(|(_, inbound)| inbound.partial_frame.capacity()).sum::<usize>() > BYTES_MAX {
@@ -86,9 +76,9 @@ impl Peers {
     /// Accounts for a non-member's message, which gets the next sequence number. `length` is its size on the wire.
     pub(super) fn charge_non_member(&mut self, msg: &Msg, length: usize) -> Result<(), &'static str> {
         let budget = &mut self.non_member_budget;
-        let pending_count = budget.channel_capacity.saturating_sub(self.tx.free_slots()) + self.backlog.len();
+        let pending_count = self.tx.pending_count() as u64;
         while let Some(&(sequence, bytes)) = budget.queued.front()
-            && sequence + (pending_count as u64) < budget.message_count
+            && sequence + pending_count < budget.message_count
         {
             budget.queued.pop_front();
             budget.queued_bytes -= bytes;

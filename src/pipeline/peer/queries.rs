@@ -154,7 +154,7 @@ impl Peers {
             if inbound.query_state != QueryState::Idle {
                 return Err("it sends repeated requests without identifying itself");
             }
-            if !self.verifies_by_host && inbound.identity.as_ref().is_some_and(|signer| signer.nodes.is_empty()) {
+            if !self.verifies_by_host && inbound.identity.as_ref().is_some_and(|identity| identity.nodes.is_empty()) {
                 return Err("its request is reserved for nodes, and its certificate names no node");
             }
             // While the secret is optional, nodes without it may request the member list, but nothing else.

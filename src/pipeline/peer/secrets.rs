@@ -31,8 +31,7 @@ pub enum SecretsError {
 impl Secrets {
     /// `text` contains one secret per line.
     pub fn new(text: &[u8], is_optional: bool) -> Result<Secrets, SecretsError> {
-        let keys = Arc::new(Mutex::new(parse(text)?));
-        Ok(Secrets { keys, is_optional })
+        Ok(Secrets { keys: Arc::new(Mutex::new(parse(text)?)), is_optional })
     }
 
     /// Replaces the secrets. Returns how many there are.

@@ -1,10 +1,10 @@
 //! Runs the store stage on an in-memory disk, for the tests of this crate and of the tools.
 
 use quorate_base::ports::File;
-use quorate_base::{BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, Rng};
+use quorate_base::{BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::{HardState, StoreIn, StoreOut};
-use quorate_journal::test_disk::{CrashModel, TestDisk};
-use quorate_journal::{Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, flag, format, open};
+use quorate_journal::test_disk::TestDisk;
+use quorate_journal::{Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, RecoveryReport, flag, format, open};
 
 use super::Store;
 use crate::channel::{Rx, Tx, channel};
@@ -43,7 +43,17 @@ impl Harness {
         Harness::open(disk, params).0
     }
 
-    pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, quorate_journal::RecoveryReport) {
+    /// Starts a store on a new disk of a cluster with three voters.
+    pub fn format(params: Params) -> Harness {
+        Harness::new(new_disk(3, &params), &params)
+    }
+
+    /// Restarts the store on the same disk.
+    pub fn reopen(self) -> (Harness, RecoveryReport) {
+        Harness::open(self.disk, self.store.log.params())
+    }
+
+    pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, RecoveryReport) {
         let OpenedJournal { hard_state, log, snapshots, report, .. } =
             open(&mut disk, params, ExpectedOwner::default(), 0).unwrap();
         let last = log.slots().last().and_then(|slot| slot.header);
@@ -71,10 +81,40 @@ impl Harness {
 
     pub fn append(&mut self, epoch: u64, bytes: usize) -> Batch {
         let batch = batch(self.next_index, self.chain, epoch, bytes);
-        self.next_index = self.next_index.next();
-        self.chain = batch.chain();
+        self.continue_after(batch.index(), batch.chain());
         self.tx.send(StoreIn::Append { epoch: Epoch(epoch), batch: batch.clone() });
         batch
+    }
+
+    /// Appends `count` batches of epoch 1, without running a turn.
+    pub fn append_many(&mut self, count: usize, bytes: usize) -> Vec<Batch> {
+        (0..count).map(|_| self.append(1, bytes)).collect()
+    }
+
+    /// Like `append_many`, but completes all disk operations after each batch.
+    pub fn append_durably(&mut self, count: usize, bytes: usize) -> Vec<Batch> {
+        let append = |_| {
+            let batch = self.append(1, bytes);
+            self.settle();
+            batch
+        };
+        (0..count).map(append).collect()
+    }
+
+    /// Makes the next appended batch follow the batch with this index and chain.
+    pub fn continue_after(&mut self, index: Index, chain: Chain) {
+        self.next_index = index.next();
+        self.chain = chain;
+    }
+
+    /// Sends a request, and completes all disk operations.
+    pub fn execute(&mut self, request: StoreIn) {
+        self.tx.send(request);
+        self.settle();
+    }
+
+    pub fn has_output(&self, predicate: impl Fn(&StoreOut) -> bool) -> bool {
+        self.outputs.iter().any(predicate)
     }
 
     /// Completes one request in flight.
@@ -99,15 +139,9 @@ impl Harness {
         self.settle();
         self.outputs.clear();
         for index in (self.store.log.first_index().0..self.next_index.0).map(Index) {
-            self.tx.send(StoreIn::Fetch { request_id: 1, from: index, bytes: 1 });
-            self.settle();
+            self.execute(StoreIn::Fetch { request_id: 1, from: index, bytes: 1 });
         }
         let damaged = |out: &StoreOut| if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None };
         self.outputs.iter().filter_map(damaged).collect()
-    }
-
-    pub fn crash(mut self, rng: &mut Rng, mode: CrashModel) -> TestDisk {
-        self.disk.crash(rng, mode);
-        self.disk
     }
 }

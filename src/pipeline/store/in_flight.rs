@@ -22,7 +22,7 @@ struct InFlightBatch {
     index: Index,
     epoch: Epoch,
     bytes: usize,
-    /// Writes that have not completed.
+    /// The number of writes that have not completed.
     pending_writes: usize,
 }
 
@@ -55,6 +55,8 @@ impl InFlight {
 
     /// Adds a batch that takes `pending_writes` writes. Returns the operation with which to start each of them.
     pub fn push(&mut self, index: Index, epoch: Epoch, bytes: usize, pending_writes: usize) -> Op {
+        let previous_index = self.batches.back().map_or(self.written_index, |batch| batch.index);
+        assert_eq!(index, previous_index.next(), "the durable index would skip a batch");
         self.batches.push_back(InFlightBatch { index, epoch, bytes, pending_writes });
         self.bytes += bytes;
         Op::Append { fence: self.fence, index }

@@ -63,32 +63,27 @@ impl DiskOps {
     }
 
     pub fn write(&mut self, op: Op, write: Write, disk: &mut impl Disk) {
-        let token = self.allocate_token(op);
-        disk.write(token, write.file, write.offset, write.block);
+        disk.write(self.allocate_token(op), write.file, write.offset, write.block);
     }
 
     pub fn write_at(&mut self, op: Op, file: File, offset: u64, block: Block, disk: &mut impl Disk) {
-        self.write(op, Write { file, offset, block }, disk);
+        disk.write(self.allocate_token(op), file, offset, block);
     }
 
     pub fn read(&mut self, op: Op, file: File, offset: u64, len: usize, disk: &mut impl Disk) {
-        let token = self.allocate_token(op);
-        disk.read(token, file, offset, len);
+        disk.read(self.allocate_token(op), file, offset, len);
     }
 
     pub fn create(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
-        let token = self.allocate_token(op);
-        disk.create(token, file, len);
+        disk.create(self.allocate_token(op), file, len);
     }
 
     pub fn truncate(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
-        let token = self.allocate_token(op);
-        disk.truncate(token, file, len);
+        disk.truncate(self.allocate_token(op), file, len);
     }
 
     pub fn remove(&mut self, op: Op, file: File, disk: &mut impl Disk) {
-        let token = self.allocate_token(op);
-        disk.remove(token, file);
+        disk.remove(self.allocate_token(op), file);
     }
 
     fn any(&self, predicate: impl Fn(Op) -> bool) -> bool {

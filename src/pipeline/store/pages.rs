@@ -70,7 +70,7 @@ struct Attempt {
     index: Index,
     attempt_id: u32,
     /// Whether each extent is read back before it counts as written.
-    verify_writes: bool,
+    verifies_writes: bool,
     is_urgent: bool,
     parent: Option<Arc<Root>>,
     queue: VecDeque<(u64, Block)>,
@@ -82,10 +82,8 @@ struct Attempt {
 impl Pages {
     pub fn new(extent_bytes: u64, page_files: PageFiles, scrubber: Scrubber) -> Pages {
         let slots_per_file = slots_per_file(extent_bytes);
-        let file_ends = page_files
-            .files
-            .iter()
-            .map(|&(file_number, len)| file_number * slots_per_file + len.div_ceil(extent_bytes) as u32);
+        let file_end = |&(number, len): &(u32, u64)| number * slots_per_file + len.div_ceil(extent_bytes) as u32;
+        let file_ends = page_files.files.iter().map(file_end);
         let extent_ends = page_files.roots.iter().flat_map(|(_, root)| &root.extents).map(|extent| extent.slot + 1);
         let slot_count = file_ends.chain(extent_ends).max().unwrap_or(0);
         Pages {
@@ -196,20 +194,23 @@ impl Store {
             StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes, parent } => {
                 // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage, leave their verification to
                 // the scrubber.
-                let verify_writes =
+                let verifies_writes =
                     log_allowance_bytes.is_none() || self.log.superblock().hard_state.config.majority() == 1;
-                let pacer = Pacer::new(
-                    now,
-                    total_bytes,
-                    log_allowance_bytes,
-                    self.log.used_bytes(),
-                    self.log.free_bytes(!self.is_growth_blocked()),
-                );
+                let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
+                let pacer = Pacer::new(now, total_bytes, log_allowance_bytes, self.log.used_bytes(), free_bytes);
                 let pages = &mut self.pages;
                 pages.last_attempt_id += 1;
                 let (attempt_id, queue, extents) = (pages.last_attempt_id, VecDeque::new(), Vec::new());
-                pages.attempt =
-                    Some(Attempt { index, attempt_id, verify_writes, is_urgent: false, parent, queue, extents, pacer });
+                pages.attempt = Some(Attempt {
+                    index,
+                    attempt_id,
+                    verifies_writes,
+                    is_urgent: false,
+                    parent,
+                    queue,
+                    extents,
+                    pacer,
+                });
                 self.pages.refresh_free_slots();
             }
             StoreIn::WriteExtent { index, number, block } => {
@@ -247,18 +248,12 @@ impl Store {
         assert!(attempt.queue.is_empty(), "the root of checkpoint {index} is written before its extents");
         pages.assert_slots_were_free(&attempt.extents);
         let mut candidates = attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
-        let extents = numbers.iter().map(|number| {
-            *candidates
-                .find(|extent| extent.number == *number)
-                .expect("an extent is in the previous checkpoint, or was just written")
-        });
+        let mut find_extent = |number: u64| candidates.find(|extent| extent.number == number);
+        let extents = numbers.iter().map(|number| *find_extent(*number).expect("an extent is inherited or new"));
         let root = Arc::new(Root { index, extent_bytes: pages.extent_bytes, extents: extents.collect(), manifest });
-        assert!(
-            root.extents.is_sorted_by(|a, b| a.number < b.number),
-            "the extents of checkpoint {index} are unsorted"
-        );
+        assert!(root.extents.is_sorted_by(|a, b| a.number < b.number), "checkpoint {index} has unsorted extents");
         pages.scrubber.unchecked.retain(|number| root.extent(*number).is_some());
-        if !attempt.verify_writes {
+        if !attempt.verifies_writes {
             pages.scrubber.unchecked.extend(attempt.extents.iter().map(|extent| extent.number));
         }
         let file = self.root_files.write(base, &root, &mut self.ops, disk);
@@ -320,15 +315,10 @@ impl Store {
         let (file, offset) = locate(extent.slot, pages.extent_bytes);
         match result {
             Err(fault) => self.fail_checkpoint(&fault, fault.is_out_of_space()),
-            Ok(None) if attempt.verify_writes => {
+            Ok(None) if attempt.verifies_writes => {
                 pages.busy_slots.insert(extent.slot);
-                self.ops.read(
-                    Op::Pages(Step::Verify(attempt_id, extent)),
-                    file,
-                    offset,
-                    pages.extent_bytes as usize,
-                    disk,
-                );
+                let op = Op::Pages(Step::Verify(attempt_id, extent));
+                self.ops.read(op, file, offset, pages.extent_bytes as usize, disk);
             }
             Ok(Some(block)) if checksum::hash64(&block) != extent.checksum => {
                 self.fail_checkpoint(&format_args!("{file} at offset {offset} does not hold what was written"), false);

@@ -29,7 +29,7 @@ impl Fetches {
 }
 
 /// A fetch in progress. Each run of adjacent batches takes one disk read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Fetch {
     /// A unique id, because several fetches with the same `request_id` may be in flight.
     id: u64,
@@ -46,15 +46,13 @@ struct Fetch {
 impl Store {
     pub(super) fn fetch(&mut self, request_id: u64, from: Index, max_bytes: usize, disk: &mut impl Disk) {
         self.fetches.last_id += 1;
-        let (id, batches, run_headers) = (self.fetches.last_id, Vec::new(), Vec::new());
+        let id = self.fetches.last_id;
         self.fetches.active.push(Fetch {
             id,
             request_id,
             next_index: from,
             remaining_bytes: max_bytes,
-            batches,
-            run_headers,
-            is_retry: false,
+            ..Fetch::default()
         });
         self.read_run(self.fetches.active.len() - 1, READ_MAX, disk);
     }
@@ -64,8 +62,8 @@ impl Store {
         let fetch = &mut self.fetches.active[position];
         fetch.run_headers.clear();
         let mut start = None;
-        let mut total = 0;
-        while total < fetch.remaining_bytes.min(max_bytes) {
+        let mut run_bytes = 0;
+        while run_bytes < fetch.remaining_bytes.min(max_bytes) {
             let index = Index(fetch.next_index.0 + fetch.run_headers.len() as u64);
             // Batches in flight cannot be read back yet. A damaged batch is tried again if a fetch begins with it.
             let location = self.log.locate_present(index).or_else(|| {
@@ -77,17 +75,17 @@ impl Store {
             };
             let (run_file, run_page) = *start.get_or_insert((file, page));
             let padded_len = (header.length as usize).next_multiple_of(PAGE);
-            let is_adjacent = file == run_file && page as usize == run_page as usize + total / PAGE;
-            if !is_adjacent || (total > 0 && total + padded_len > max_bytes) {
+            let is_adjacent = file == run_file && page as usize == run_page as usize + run_bytes / PAGE;
+            if !is_adjacent || (run_bytes > 0 && run_bytes + padded_len > max_bytes) {
                 break;
             }
             fetch.run_headers.push(header);
-            total += padded_len;
+            run_bytes += padded_len;
         }
         match start {
             Some((file, page)) => {
                 let (op, offset) = (Op::Fetch(fetch.id), u64::from(page) * PAGE as u64);
-                self.ops.read(op, File::Segment(file), offset, total, disk);
+                self.ops.read(op, File::Segment(file), offset, run_bytes, disk);
             }
             None => {
                 let damaged = Some(fetch.next_index).filter(|index| self.damage.unknown_slots.contains(index));

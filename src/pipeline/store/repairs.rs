@@ -10,6 +10,9 @@ use quorate_journal::{Batch, Log, PlacementError};
 use super::Store;
 use super::ops::Op;
 
+/// The maximum number of repairs at a time.
+const REPAIRS_MAX: usize = 64;
+
 #[derive(Debug)]
 pub(super) struct Damage {
     /// The slots above the log's base whose batches this disk has lost.
@@ -19,7 +22,7 @@ pub(super) struct Damage {
 }
 
 impl Damage {
-    /// The damage that recovery has found.
+    /// Collects the damaged slots that recovery has found.
     pub fn new(log: &Log) -> Damage {
         let base = log.superblock().hard_state.base.index;
         let lost_slots = log.slots().filter(|slot| !slot.is_present() && slot.index > base);
@@ -40,6 +43,12 @@ impl Damage {
 }
 
 impl Store {
+    pub(super) fn can_accept_repair(&self) -> bool {
+        let is_at_limit = self.damage.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
+        !is_at_limit && !self.superblock.is_truncating()
+    }
+
+    /// Starts to rewrite a damaged slot with `batch`, which is a peer's copy.
     pub(super) fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
         let index = batch.index();
         if !self.damage.unknown_slots.contains(&index) {
@@ -62,11 +71,7 @@ impl Store {
                 continue;
             }
             match self.log.repair(&self.damage.repairs[&index]) {
-                Ok(writes) => {
-                    for write in writes {
-                        self.ops.write(Op::Repair(index), write, disk);
-                    }
-                }
+                Ok(writes) => writes.into_iter().for_each(|write| self.ops.write(Op::Repair(index), write, disk)),
                 Err(PlacementError::Full | PlacementError::NeighbourUnknown) => {}
             }
         }

@@ -11,8 +11,8 @@ pub(super) struct SpaceState {
     is_creating: bool,
     /// When to retry, if the last attempt to create a segment failed.
     retry_at: Option<Nanos>,
-    reported_full: bool,
-    reported_disk_full: bool,
+    has_reported_full: bool,
+    has_reported_disk_full: bool,
 }
 
 impl Store {
@@ -20,8 +20,8 @@ impl Store {
     pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
         let (_, free_segments) = self.log.segment_counts();
         let (file_count, params) = (self.log.next_file(), *self.log.params());
-        let (reserved, at_limit) = (params.reserved_segments as usize, file_count >= params.files_max());
-        if at_limit && free_segments > 0 {
+        let (reserved, is_at_limit) = (params.reserved_segments as usize, file_count >= params.files_max());
+        if is_at_limit && free_segments > 0 {
             self.space.retry_at = None; // No more segments are needed.
         }
         let can_retry = self.space.retry_at.is_none_or(|retry_at| now >= retry_at);
@@ -30,21 +30,21 @@ impl Store {
         let needs_segment = free_segments <= reserved || self.space.retry_at.is_some();
         // Accepted batches must be written, so the file limit does not apply when no segment is free. That can happen when
         // several short epochs each append a batch before any of them completes a snapshot.
-        if needs_segment && !self.space.is_creating && can_retry && (!at_limit || free_segments == 0) {
+        if needs_segment && !self.space.is_creating && can_retry && (!is_at_limit || free_segments == 0) {
             self.space.is_creating = true;
             self.ops.create(Op::CreateSegment, File::Segment(file_count), params.segment_bytes, disk);
         }
         // If no further segment can be created, reserve the last ones for batches that lead to free space, namely an epoch's
         // first batch and snapshot batches. The log stays full while a retry is in progress.
-        let is_full = free_segments <= reserved && (at_limit || self.space.retry_at.is_some());
+        let is_full = free_segments <= reserved && (is_at_limit || self.space.retry_at.is_some());
         // Report each change, but keep the log marked as full until at least one segment is free.
-        if is_full != self.space.reported_full && (is_full || free_segments > 0) {
-            self.space.reported_full = is_full;
+        if is_full != self.space.has_reported_full && (is_full || free_segments > 0) {
+            self.space.has_reported_full = is_full;
             self.outbox.push_back(StoreOut::LogFull(is_full));
         }
         let is_disk_full = self.space.retry_at.is_some() || self.root_files.is_disk_full();
-        if is_disk_full != self.space.reported_disk_full {
-            self.space.reported_disk_full = is_disk_full;
+        if is_disk_full != self.space.has_reported_disk_full {
+            self.space.has_reported_disk_full = is_disk_full;
             self.outbox.push_back(StoreOut::DiskFull(is_disk_full));
         }
     }

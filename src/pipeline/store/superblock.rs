@@ -5,7 +5,7 @@
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Epoch, Index, Membership};
 use quorate_journal::message::{Base, HardState};
-use quorate_journal::{Log, Superblock, Write};
+use quorate_journal::{Log, Superblock};
 
 use super::ops::{DiskOps, Op};
 
@@ -26,30 +26,22 @@ pub struct LogReset {
     pub config_index: Index,
 }
 
+/// The changes that one generation makes.
 #[derive(Debug, Default)]
-struct Change {
-    hard_state: Option<HardState>,
-    truncation: Option<(Epoch, Index)>,
-    reset: Option<LogReset>,
-    file_count: Option<u32>,
+pub struct Change {
+    pub hard_state: Option<HardState>,
+    pub truncation: Option<(Epoch, Index)>,
+    pub reset: Option<LogReset>,
+    /// The new number of segment files. A new segment may be used only once this count is durable.
+    pub file_count: Option<u32>,
 }
 
 #[derive(Debug)]
 struct InFlightWrite {
     superblock: Superblock,
     change: Change,
-    /// Copies that are on disk.
+    /// The number of copies that are on disk.
     copies_written: usize,
-}
-
-/// A durable generation, and the changes that it was written for.
-pub struct CompletedWrite {
-    pub superblock: Superblock,
-    pub hard_state: Option<HardState>,
-    pub truncation: Option<(Epoch, Index)>,
-    pub reset: Option<LogReset>,
-    /// The new number of segment files. A new segment may be used only once this count is durable.
-    pub file_count: Option<u32>,
 }
 
 impl SuperblockWriter {
@@ -87,39 +79,38 @@ impl SuperblockWriter {
     }
 
     pub fn reset(&mut self, reset: LogReset, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        assert!(reset.base.index >= log.superblock().hard_state.base.index, "a restart must not lower the base");
+        assert!(reset.base.index >= log.superblock().hard_state.base.index, "a reset must not lower the base");
         self.pending.reset = Some(reset);
         self.start(log, ops, disk);
     }
 
     /// Starts to write the next generation, if there are changes and none is being written.
     pub fn start(&mut self, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        let Change { hard_state: None, truncation: None, reset: None, file_count: None } = self.pending else {
-            if self.in_flight.is_none() {
-                let change = std::mem::take(&mut self.pending);
-                let superblock = successor(log, &change);
-                write_copy(&superblock, 0, ops, disk);
-                self.in_flight = Some(InFlightWrite { superblock, change, copies_written: 0 });
-            }
+        let is_unchanged =
+            matches!(self.pending, Change { hard_state: None, truncation: None, reset: None, file_count: None });
+        if is_unchanged || self.in_flight.is_some() {
             return;
-        };
+        }
+        let change = std::mem::take(&mut self.pending);
+        let superblock = successor(log, &change);
+        write_copy(&superblock, 0, ops, disk);
+        self.in_flight = Some(InFlightWrite { superblock, change, copies_written: 0 });
     }
 
     /// Handles the completed write of one copy. Starts the second copy after the first, and returns the generation after the
     /// second.
-    pub fn on_written(&mut self, ops: &mut DiskOps, disk: &mut impl Disk) -> Option<CompletedWrite> {
+    pub fn on_written(&mut self, ops: &mut DiskOps, disk: &mut impl Disk) -> Option<(Superblock, Change)> {
         let in_flight = self.in_flight.as_mut().expect("a superblock write completed, but none was pending");
         in_flight.copies_written += 1;
         if in_flight.copies_written == 1 {
             write_copy(&in_flight.superblock, 1, ops, disk);
             return None;
         }
-        let InFlightWrite { superblock, change, .. } = self.in_flight.take().expect("checked above");
-        let Change { hard_state, truncation, reset, file_count } = change;
-        Some(CompletedWrite { superblock, hard_state, truncation, reset, file_count })
+        self.in_flight.take().map(|write| (write.superblock, write.change))
     }
 }
 
+/// Returns the next generation of the superblock, with `change` applied.
 fn successor(log: &Log, change: &Change) -> Superblock {
     let mut superblock = log.superblock().successor();
     superblock.recycled_index = log.start().index;
@@ -164,9 +155,5 @@ fn successor(log: &Log, change: &Change) -> Superblock {
 
 fn write_copy(superblock: &Superblock, position: usize, ops: &mut DiskOps, disk: &mut impl Disk) {
     let copy = superblock.target_copies()[position];
-    ops.write(
-        Op::Superblock,
-        Write { file: File::Superblock, offset: Superblock::offset(copy), block: superblock.encode(copy) },
-        disk,
-    );
+    ops.write_at(Op::Superblock, File::Superblock, Superblock::offset(copy), superblock.encode(copy), disk);
 }

@@ -15,15 +15,35 @@ use quorate_journal::{ExpectedOwner, Params};
 use super::harness::*;
 use super::*;
 
+/// The request that makes `batch` the base of the log.
+fn save_base(harness: &Harness, batch: &Batch) -> StoreIn {
+    let base = Base::from_header(batch.header());
+    StoreIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() })
+}
+
+/// The store's latest report of whether the log is full.
+fn is_log_full(harness: &Harness) -> Option<bool> {
+    harness
+        .outputs
+        .iter()
+        .rev()
+        .find_map(|out| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None })
+}
+
+/// Flips a bit in the body of the batch at `index`.
+fn corrupt_body(harness: &mut Harness, index: Index, offset: usize) {
+    let location = harness.store.log.location(index).unwrap();
+    harness.disk.files.get_mut(&File::Segment(location.file)).unwrap()[location.body_offset() as usize + offset] ^= 1;
+}
+
 #[test]
 fn appended_batches_survive_a_restart() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let mut harness = Harness::format(Params::tiny());
     let written: Vec<Batch> = (0..30).map(|n| harness.append(1, 100 + n * 300)).collect();
     harness.settle();
     assert_eq!(harness.durable, Index(30));
     let boot = harness.hard_state.boot;
-    let (mut reopened, report) = Harness::open(harness.disk, &params);
+    let (mut reopened, report) = harness.reopen();
     assert_eq!((report.present_slots, report.unknown_slots.len(), report.truncation), (30, 0, None));
     assert!(reopened.hard_state.boot > boot);
     let read_batches = reopened.store.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
@@ -38,8 +58,8 @@ fn appended_batches_survive_a_restart() {
 #[test]
 fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
     let params = Params { segments: 3, ..Params::tiny() }; // No segment has to be created.
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    (0..3).for_each(|_| drop(harness.append(1, 100)));
+    let mut harness = Harness::format(params);
+    harness.append_many(3, 100);
     harness.turn();
     // Each batch writes a body and a frame. The first batch also writes the state frame that opens the segment.
     assert_eq!(harness.disk.in_flight.len(), 7);
@@ -54,17 +74,16 @@ fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
 
 #[test]
 fn truncation_waits_for_writes_in_flight_and_persists() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let retained: Vec<Batch> = (0..2).map(|_| harness.append(1, 100)).collect();
-    (0..2).for_each(|_| drop(harness.append(1, 100)));
+    let mut harness = Harness::format(Params::tiny());
+    let retained = harness.append_many(2, 100);
+    harness.append_many(2, 100);
     harness.tx.send(StoreIn::Truncate { epoch: Epoch(2), after: Index(2) });
-    (harness.next_index, harness.chain) = (Index(3), retained[1].chain());
+    harness.continue_after(Index(2), retained[1].chain());
     let new_batch = harness.append(2, 5000);
     harness.settle(); // The test disk rejects a write that overlaps a write in flight.
-    assert!(harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { after: Index(2), .. })));
+    assert!(harness.has_output(|out| matches!(out, StoreOut::Truncated { after: Index(2), .. })));
     assert_eq!(harness.durable, Index(3));
-    let (mut reopened, report) = Harness::open(harness.disk, &params);
+    let (mut reopened, report) = harness.reopen();
     assert_eq!((report.present_slots, report.truncation), (3, None));
     let read_batches = reopened.store.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
     assert_eq!(read_batches[2].header(), new_batch.header());
@@ -72,40 +91,27 @@ fn truncation_waits_for_writes_in_flight_and_persists() {
 
 #[test]
 fn hard_state_restart_and_recycle_persist() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let batches: Vec<Batch> = (0..20).map(|_| harness.append(1, 3000)).collect();
+    let mut harness = Harness::format(Params::tiny());
+    let batches = harness.append_many(20, 3000);
     harness.settle();
-    let header = batches[14].header();
-    let base = Base { index: header.index, epoch: header.epoch, chain: header.chain, ticks: header.ticks };
+    let base = Base::from_header(batches[14].header());
     harness.hard_state = HardState { promised: Epoch(7), commit: Index(18), base, ..harness.hard_state };
     harness.tx.send(StoreIn::SaveHardState(harness.hard_state.clone()));
-    harness.tx.send(StoreIn::Recycle { below: Index(16) });
-    harness.settle();
-    assert!(
-        harness
-            .outputs
-            .iter()
-            .any(|out| matches!(out, StoreOut::HardStateSaved(hard_state) if *hard_state == harness.hard_state))
-    );
+    harness.execute(StoreIn::Recycle { below: Index(16) });
+    assert!(harness.has_output(|out| matches!(out, StoreOut::HardStateSaved(saved) if *saved == harness.hard_state)));
     assert!(harness.store.log.first_index() > Index(10), "{:?}", harness.store.log.first_index());
-    let (harness, report) = Harness::open(harness.disk, &params);
+    let (mut harness, report) = harness.reopen();
     assert_eq!((harness.hard_state.promised, harness.hard_state.base), (Epoch(7), base));
     assert_eq!((harness.store.log.last_index(), report.unknown_slots.len()), (Index(20), 0));
     // A snapshot of another node replaces the log.
-    let mut harness = harness;
     let base = Base { index: Index(90), epoch: Epoch(8), chain: Chain(77), ticks: Nanos(5) };
-    harness.tx.send(StoreIn::ResetLog {
-        epoch: Epoch(8),
-        base,
-        config: Membership::with_voters(3),
-        config_index: Index(1),
-    });
-    (harness.next_index, harness.chain) = (Index(91), Chain(77));
+    let config = Membership::with_voters(3);
+    harness.tx.send(StoreIn::ResetLog { epoch: Epoch(8), base, config, config_index: Index(1) });
+    harness.continue_after(Index(90), Chain(77));
     harness.append(8, 100);
     harness.settle();
     assert_eq!(harness.durable, Index(91));
-    let (harness, report) = Harness::open(harness.disk, &params);
+    let (harness, report) = harness.reopen();
     assert_eq!((harness.hard_state.base, report.present_slots, harness.store.log.last_index()), (base, 1, Index(91)));
 }
 
@@ -114,8 +120,8 @@ fn hard_state_restart_and_recycle_persist() {
 #[test]
 fn a_segment_that_is_still_written_to_is_not_recycled() {
     let params = Params { window_batches: 16, window_bytes: 1 << 20, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let batches: Vec<Batch> = (0..8).map(|_| harness.append(1, 3000)).collect();
+    let mut harness = Harness::format(params);
+    let batches = harness.append_many(8, 3000);
     harness.turn();
     let location = harness.store.log.location(Index(2)).unwrap();
     let is_stuck = |harness: &Harness, index: usize| {
@@ -129,10 +135,9 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     };
     complete_others(&mut harness);
     assert_eq!(harness.durable, Index(1));
-    let base = Base::from_header(batches[5].header());
-    harness.tx.send(StoreIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() }));
-    harness.tx.send(StoreIn::Recycle { below: base.index.next() });
-    (0..8).for_each(|_| drop(harness.append(1, 3000)));
+    harness.tx.send(save_base(&harness, &batches[5]));
+    harness.tx.send(StoreIn::Recycle { below: Index(7) });
+    harness.append_many(8, 3000);
     harness.turn();
     complete_others(&mut harness);
     harness.settle();
@@ -143,55 +148,47 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
 /// replaced it. The store still counted the damage against that commit index, and stopped.
 #[test]
 fn base_past_damage_allows_a_later_commit_index() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let batches: Vec<Batch> = (0..20).map(|_| harness.append(1, 100)).collect();
+    let mut harness = Harness::format(Params::tiny());
+    let batches = harness.append_many(20, 100);
     harness.settle();
-    let (_, file, page) = harness.store.log.locate_present(Index(5)).unwrap();
-    harness.disk.files.get_mut(&File::Segment(file)).unwrap()[page as usize * 4096 + 130] ^= 1;
-    let mut harness = Harness::new(harness.disk, &params);
+    corrupt_body(&mut harness, Index(5), 130);
+    let mut harness = harness.reopen().0;
     assert_eq!(harness.find_damage(), [Index(5)]);
     let base = Base::from_header(batches[7].header());
     let hard_state = harness.store.log.superblock().hard_state.clone();
     harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(7), ..hard_state.clone() }));
-    harness.tx.send(StoreIn::SaveHardState(HardState {
-        promised: Epoch(7),
-        commit: base.index,
-        base,
-        ..hard_state.clone()
-    }));
-    harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(8), commit: Index(18), base, ..hard_state }));
-    harness.settle();
+    let rebased = HardState { promised: Epoch(7), commit: base.index, base, ..hard_state.clone() };
+    harness.tx.send(StoreIn::SaveHardState(rebased));
+    harness.execute(StoreIn::SaveHardState(HardState { promised: Epoch(8), commit: Index(18), base, ..hard_state }));
     assert_eq!(harness.durable, Index(20));
-    let (harness, report) = Harness::open(harness.disk, &params);
+    let (harness, report) = harness.reopen();
     assert_eq!((harness.hard_state.commit, report.unknown_slots.len()), (Index(18), 0));
 }
 
-fn reported_fault(harness: &Harness) -> Option<&DiskFault> {
-    harness.outputs.iter().find_map(|out| match out {
-        StoreOut::Failed(fault) => Some(fault),
-        _ => None,
-    })
+fn has_failed(harness: &Harness) -> bool {
+    harness.has_output(|out| matches!(out, StoreOut::Failed(_)))
 }
 
 #[test]
 fn a_failed_write_is_final() {
-    let params = Params::tiny();
     // Fail each write in turn: the body, the frame, the frame that opens the segment, and the superblock.
     for index in 0..4 {
-        let mut harness = Harness::new(new_disk(3, &params), &params);
+        let mut harness = Harness::format(Params::tiny());
         harness.append(1, 100);
         harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(3), ..harness.hard_state.clone() }));
         harness.turn();
         let event = harness.disk.fail(index, "input/output error");
         harness.store.on_disk(harness.now, event, &mut harness.disk);
         harness.settle();
-        assert!(reported_fault(&harness).is_some() && harness.store.is_failed());
+        assert!(has_failed(&harness) && harness.store.has_failed);
         assert_eq!(harness.durable, Index(0));
         let output_count = harness.outputs.len();
-        harness.append(1, 100);
-        harness.settle();
-        assert_eq!((harness.outputs.len(), harness.disk.in_flight.len()), (output_count, 0), "it falls silent");
+        harness.append_durably(1, 100);
+        assert_eq!(
+            (harness.outputs.len(), harness.disk.in_flight.len()),
+            (output_count, 0),
+            "the store does nothing more"
+        );
     }
 }
 
@@ -201,94 +198,70 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
     let mut disk = new_disk(3, &params);
     disk.capacity = Some(disk.files.values().map(|bytes| bytes.len() as u64).sum());
     let mut harness = Harness::new(disk, &params);
-    let is_full = |harness: &Harness| {
-        harness.outputs.iter().rev().find_map(|out| match out {
-            StoreOut::LogFull(full) => Some(*full),
-            _ => None,
-        })
-    };
-    (0..4).for_each(|_| drop(harness.append(1, 100)));
+    harness.append_many(4, 100);
     harness.settle();
-    assert_eq!((is_full(&harness), harness.durable), (Some(true), Index(4)), "with a whole segment left");
-    harness.append(1, 100); // Goes into the spare segment.
-    harness.settle();
+    assert_eq!((is_log_full(&harness), harness.durable), (Some(true), Index(4)), "with a whole segment left");
+    harness.append_durably(1, 100); // Goes into the spare segment.
     assert_eq!(harness.durable, Index(5));
     // The store retries every second. Until a retry succeeds, it must not report free space, not even during an attempt.
-    let output_count = harness.outputs.len();
+    harness.outputs.clear();
     for _ in 0..3 {
         harness.now = harness.now.plus(Nanos::from_millis(1_001));
         harness.settle();
     }
-    assert!(
-        harness.outputs[output_count..]
-            .iter()
-            .all(|out| !matches!(out, StoreOut::LogFull(false) | StoreOut::DiskFull(false)))
-    );
+    assert!(!harness.has_output(|out| matches!(out, StoreOut::LogFull(false) | StoreOut::DiskFull(false))));
     harness.disk.capacity = None;
     harness.now = harness.now.plus(Nanos::from_millis(1_001));
     harness.settle();
     harness.settle();
-    assert_eq!(is_full(&harness), Some(false));
+    assert_eq!(is_log_full(&harness), Some(false));
     // Fill the disk again until no segment is left. Batches then wait, but requests that may free space still proceed.
     harness.disk.capacity = Some(0);
-    for _ in 5..20 {
-        harness.append(1, 100);
-        harness.settle();
-    }
-    assert_eq!((harness.durable, reported_fault(&harness)), (Index(16), None), "four segments of four");
+    harness.append_durably(15, 100);
+    assert_eq!((harness.durable, has_failed(&harness)), (Index(16), false), "four segments of four");
     let hard_state = HardState { promised: Epoch(2), ..harness.hard_state.clone() };
-    harness.tx.send(StoreIn::SaveHardState(hard_state));
-    harness.settle();
+    harness.execute(StoreIn::SaveHardState(hard_state));
     assert!(matches!(harness.outputs.last(), Some(StoreOut::HardStateSaved(_))));
     // A truncation beyond the end of the log on disk only drops queued batches.
-    harness.tx.send(StoreIn::Truncate { epoch: Epoch(1), after: Index(18) });
-    harness.settle();
+    harness.execute(StoreIn::Truncate { epoch: Epoch(1), after: Index(18) });
     assert!(matches!(harness.outputs.last(), Some(StoreOut::Truncated { after: Index(18), .. })));
     harness.disk.capacity = None;
     harness.now = harness.now.plus(Nanos::from_millis(1_001));
     (0..3).for_each(|_| harness.settle());
-    assert_eq!((harness.durable, is_full(&harness)), (Index(18), Some(false)));
-    let (_, report) = Harness::open(harness.disk, &params);
+    assert_eq!((harness.durable, is_log_full(&harness)), (Index(18), Some(false)));
+    let (_, report) = harness.reopen();
     assert_eq!((report.present_slots, report.unknown_slots.len()), (18, 0));
 }
 
 #[test]
 fn fetch_reports_damage_until_it_is_repaired() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let mut harness = Harness::format(Params::tiny());
     let batches: Vec<Batch> = (0..12).map(|n| harness.append(1, 100 + n * 700)).collect();
     harness.settle();
     let fetch = |harness: &mut Harness, from: u64, bytes: usize| {
         harness.outputs.clear();
-        harness.tx.send(StoreIn::Fetch { request_id: 9, from: Index(from), bytes });
-        harness.settle();
-        match harness.outputs.pop() {
-            Some(StoreOut::Fetched { request_id: 9, batches, damaged }) => {
-                (batches.iter().map(|batch| batch.index().0).collect::<Vec<_>>(), damaged)
-            }
-            other => panic!("{other:?}"),
-        }
+        harness.execute(StoreIn::Fetch { request_id: 9, from: Index(from), bytes });
+        let Some(StoreOut::Fetched { request_id: 9, batches, damaged }) = harness.outputs.pop() else { panic!() };
+        (batches.iter().map(|batch| batch.index().0).collect::<Vec<_>>(), damaged)
     };
     assert_eq!(fetch(&mut harness, 3, usize::MAX), ((3..=12).collect(), None));
     assert_eq!(fetch(&mut harness, 3, 1), (vec![3], None));
     assert_eq!(fetch(&mut harness, 3, 2 * 4096), (vec![3, 4], None), "a page each");
     assert_eq!(fetch(&mut harness, 13, 1000), (vec![], None));
-    let (_, file, page) = harness.store.log.locate_present(Index(6)).unwrap();
-    harness.disk.files.get_mut(&File::Segment(file)).unwrap()[page as usize * 4096 + 700] ^= 1;
+    corrupt_body(&mut harness, Index(6), 700);
     assert_eq!(fetch(&mut harness, 3, usize::MAX), (vec![3, 4, 5], Some(Index(6))));
     assert_eq!(fetch(&mut harness, 6, 10), (vec![], Some(Index(6))));
     assert_eq!(fetch(&mut harness, 7, usize::MAX), ((7..=12).collect(), None));
-    harness.tx.send(StoreIn::Repair { batch: batches[5].clone() });
-    harness.settle();
-    assert!(harness.outputs.iter().any(|out| matches!(out, StoreOut::Repaired { index: Index(6) })));
+    harness.execute(StoreIn::Repair { batch: batches[5].clone() });
+    assert!(harness.has_output(|out| matches!(out, StoreOut::Repaired { index: Index(6) })));
     assert_eq!(fetch(&mut harness, 3, usize::MAX), ((3..=12).collect(), None));
 }
 
 #[test]
 fn watermark_is_written_when_idle() {
     let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    (0..3).for_each(|_| drop(harness.append(1, 100)));
+    let mut harness = Harness::format(params);
+    harness.append_many(3, 100);
     harness.settle();
     let recovered = quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.watermark, Index(3));
@@ -299,8 +272,8 @@ fn watermark_is_written_when_idle() {
 #[test]
 fn a_store_that_closes_leaves_nothing_above_the_watermark() {
     let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    (0..3).for_each(|_| drop(harness.append(1, 100)));
+    let mut harness = Harness::format(params);
+    harness.append_many(3, 100);
     harness.store.turn(harness.now, &mut harness.disk);
     assert!(!harness.store.is_closed());
     harness.store.close();
@@ -311,10 +284,8 @@ fn a_store_that_closes_leaves_nothing_above_the_watermark() {
     }
     let recovered = quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.watermark, Index(3));
-    let location = recovered.log.location(Index(3)).unwrap();
-    let file = harness.disk.files.get_mut(&File::Segment(location.file)).unwrap();
-    file[location.body_offset() as usize + 100] ^= 1;
-    let (mut harness, report) = Harness::open(harness.disk, &params);
+    corrupt_body(&mut harness, Index(3), 100);
+    let (mut harness, report) = harness.reopen();
     assert_eq!((harness.find_damage(), report.truncation), (vec![Index(3)], None));
 }
 
@@ -341,8 +312,7 @@ fn seal_result(harness: &Harness) -> Option<bool> {
 
 #[test]
 fn a_root_is_read_back_before_it_is_sealed() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let mut harness = Harness::format(Params::tiny());
     for attempt in 0..2 {
         // The second attempt finds the first one's file.
         write_root(&mut harness, Index(7), 16_000);
@@ -356,13 +326,12 @@ fn a_root_is_read_back_before_it_is_sealed() {
         corrupted.files.get_mut(&File::Snapshot(Index(7))).unwrap()[offset] ^= 1;
         assert_eq!(read_root(&mut corrupted, Index(7)), None);
     }
-    harness.tx.send(StoreIn::SnapshotRemove { index: Index(7) });
-    harness.settle();
+    harness.execute(StoreIn::SnapshotRemove { index: Index(7) });
     assert!(!harness.disk.files.contains_key(&File::Snapshot(Index(7))));
     // A shorter root reuses the file and truncates it.
     write_root(&mut harness, Index(9), 100);
     harness.complete(0);
-    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 16384 + 4096, "it begins with the old one's bytes");
+    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 16384 + 4096, "the old file is reused");
     harness.settle();
     assert_eq!(seal_result(&harness), Some(true));
     assert!(read_root(&mut harness.disk, Index(9)).is_some());
@@ -372,7 +341,7 @@ fn a_root_is_read_back_before_it_is_sealed() {
 #[test]
 fn a_discarded_root_is_removed_after_its_write_completes() {
     let params = Params { segments: 3, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let mut harness = Harness::format(params);
     write_root(&mut harness, Index(7), 100);
     harness.complete(0);
     harness.tx.send(StoreIn::SnapshotRemove { index: Index(7) });
@@ -387,21 +356,18 @@ fn a_discarded_root_is_removed_after_its_write_completes() {
 /// Regression: a node stopped because there was no disk space for a snapshot (seed 267).
 #[test]
 fn full_disk_fails_the_snapshot_but_not_the_log() {
-    let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    harness.append(1, 100);
-    harness.settle();
+    let mut harness = Harness::format(Params::tiny());
+    harness.append_durably(1, 100);
     harness.disk.capacity = Some(0);
     write_root(&mut harness, Index(1), 100);
-    harness.append(1, 100);
-    harness.settle();
-    assert_eq!((seal_result(&harness), reported_fault(&harness), harness.durable), (Some(false), None, Index(2)));
+    harness.append_durably(1, 100);
+    assert_eq!((seal_result(&harness), has_failed(&harness), harness.durable), (Some(false), false, Index(2)));
 }
 
 #[test]
 fn a_corrupt_root_is_detected() {
     let params = Params { segments: 3, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let mut harness = Harness::format(params);
     write_root(&mut harness, Index(7), 8000);
     (0..2).for_each(|_| harness.complete(0));
     harness.disk.files.get_mut(&File::Snapshot(Index(7))).unwrap()[100] ^= 1;
@@ -414,12 +380,9 @@ fn a_corrupt_root_is_detected() {
 #[test]
 fn accepted_appends_may_exceed_the_segment_limit() {
     let params = Params { segments_max: 3, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    for _ in 0..30 {
-        harness.append(1, 100);
-        harness.settle();
-    }
-    assert_eq!((reported_fault(&harness).is_none(), harness.durable), (true, Index(30)));
+    let mut harness = Harness::format(params);
+    harness.append_durably(30, 100);
+    assert_eq!((has_failed(&harness), harness.durable), (false, Index(30)));
     let full_reports = harness.outputs.iter().filter(|out| matches!(out, StoreOut::LogFull(true))).count();
     assert_eq!(full_reports, 1, "the full log is reported once");
 }

@@ -15,6 +15,7 @@ const MERGES_PER_STEP: usize = 2048;
 /// The size of the bitmap `CleanerPass::filter`.
 const FILTER_BITS: usize = 1 << 16;
 
+#[derive(Default)]
 pub struct CheckpointIndex {
     pub(super) manifest: Manifest,
     /// The entries of all leaves. The writer updates them in place while a checkpoint is in progress.
@@ -67,7 +68,7 @@ impl CleanerPass {
 }
 
 /// Tracks the live bytes of each extent.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct ExtentUsage {
     pub extent_bytes: u64,
     /// Pairs of extent number and live bytes, sorted by number.
@@ -79,6 +80,10 @@ pub(super) struct ExtentUsage {
 impl ExtentUsage {
     pub fn new(extent_bytes: u64, extents: Vec<(u64, u64)>) -> ExtentUsage {
         ExtentUsage { extent_bytes, hints: vec![0; (4 * extents.len()).next_power_of_two()], extents }
+    }
+
+    pub fn contains(&self, number: u64) -> bool {
+        self.extents.binary_search_by_key(&number, |extent| extent.0).is_ok()
     }
 
     /// Counts `location` as live. Returns the position of its first extent, or `None` if any of its extents is not listed.
@@ -115,19 +120,8 @@ impl ExtentUsage {
 impl CheckpointIndex {
     /// Creates an empty index, for a state that has no checkpoint yet.
     pub fn new(extent_bytes: u64) -> CheckpointIndex {
-        CheckpointIndex {
-            manifest: Manifest::default(),
-            index: Table::new(),
-            pending_load: None,
-            undo: Vec::new(),
-            usage: ExtentUsage::new(extent_bytes, Vec::new()),
-            generation: FIRST_GENERATION,
-            saved_generations: BTreeMap::new(),
-            stale_keys: Vec::new(),
-            cleaner_pass: None,
-            damaged_extents: BTreeSet::new(),
-            search: DamageSearch::default(),
-        }
+        let usage = ExtentUsage::new(extent_bytes, Vec::new());
+        CheckpointIndex { usage, generation: FIRST_GENERATION, ..CheckpointIndex::default() }
     }
 
     /// The total size of the extents that the newest checkpoint uses.
@@ -137,8 +131,12 @@ impl CheckpointIndex {
 
     /// The number of damaged extents that the newest checkpoint uses.
     pub fn damaged_count(&self) -> usize {
-        let is_used = |number: &&u64| self.usage.extents.binary_search_by_key(*number, |extent| extent.0).is_ok();
-        self.damaged_extents.iter().filter(is_used).count()
+        self.damaged_extents.iter().filter(|number| self.usage.contains(**number)).count()
+    }
+
+    /// Whether `location` overlaps a damaged extent.
+    pub(super) fn is_damaged(&self, location: Location) -> bool {
+        location.extents(self.usage.extent_bytes).any(|extent| self.damaged_extents.contains(&extent))
     }
 
     /// Whether `merge` has work left, which must finish before the next checkpoint begins.
@@ -151,7 +149,7 @@ impl CheckpointIndex {
         if let Some(mut pending_load) = self.pending_load.take() {
             let (runs, index) = &mut *pending_load;
             let has_more = (0..MERGES_PER_STEP).all(|_| {
-                let is_entry = matches!(runs.advance().expect("the opening has checked them"), MergeStep::Entry);
+                let is_entry = matches!(runs.advance().expect("the opener has verified the runs"), MergeStep::Entry);
                 is_entry && index.push(runs.entry().0, runs.entry().1).is_ok()
             });
             match has_more {
@@ -180,10 +178,10 @@ impl CheckpointIndex {
         let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
         let changed_bytes = if self.bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
         let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
-        let mut surplus =
+        let mut excess_bytes =
             (self.bytes() + changed_bytes).saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
         let (mut victims, mut bytes) = (Vec::new(), 0);
-        if surplus >= size {
+        if excess_bytes >= size {
             // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.
             let index_extents: BTreeSet<u64> =
                 self.manifest.index_chunks().flat_map(|location| location.extents(size)).collect();
@@ -191,10 +189,10 @@ impl CheckpointIndex {
             extents.sort_unstable_by_key(|&(number, used_bytes)| (used_bytes, number));
             for (number, used_bytes) in extents.into_iter().filter(|(number, _)| !index_extents.contains(number)) {
                 let used_bytes = surviving_bytes(used_bytes);
-                if surplus == 0 || used_bytes > size / 4 * 3 {
+                if excess_bytes == 0 || used_bytes > size / 4 * 3 {
                     break;
                 }
-                surplus = surplus.saturating_sub(size - used_bytes);
+                excess_bytes = excess_bytes.saturating_sub(size - used_bytes);
                 victims.push(number);
                 bytes += used_bytes;
             }

@@ -43,11 +43,8 @@ impl<'a> Entry<'a> {
     pub fn decode(mut value: &'a [u8]) -> Option<Entry<'a>> {
         let location = Location::decode(&mut value)?;
         let records = u32::try_from(varint::decode(&mut value)?).ok()?;
-        Some(Entry {
-            leaf_ref: LeafRef { location, records },
-            modified_index: varint::decode(&mut value)?,
-            summaries: value,
-        })
+        let modified_index = varint::decode(&mut value)?;
+        Some(Entry { leaf_ref: LeafRef { location, records }, modified_index, summaries: value })
     }
 
     /// Like `decode`, but for an entry that was already validated. Panics if it is malformed.

@@ -8,7 +8,7 @@
 //! Each list begins with its length. Numbers without a type are `varint`s.
 
 use super::{CorruptionError, Location, PartId};
-use crate::varint;
+use crate::{history, varint};
 
 #[derive(Clone, Debug, Default)]
 pub struct Manifest {
@@ -41,6 +41,10 @@ pub struct HistoryBlock {
 }
 
 impl HistoryBlock {
+    pub fn new(id: PartId, block: &history::Block, modified_index: u64, location: Location) -> HistoryBlock {
+        HistoryBlock { id, first_entry: block.first, entries: block.ends.len() as u64, modified_index, location }
+    }
+
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id);
         [self.first_entry, self.entries, self.modified_index].into_iter().for_each(|n| varint::encode(n, out));
@@ -49,13 +53,8 @@ impl HistoryBlock {
 
     pub fn decode(input: &mut &[u8]) -> Option<HistoryBlock> {
         let (id, first_entry, entries) = (varint::take_array(input)?, varint::decode(input)?, varint::decode(input)?);
-        Some(HistoryBlock {
-            id,
-            first_entry,
-            entries,
-            modified_index: varint::decode(input)?,
-            location: Location::decode(input)?,
-        })
+        let modified_index = varint::decode(input)?;
+        Some(HistoryBlock { id, first_entry, entries, modified_index, location: Location::decode(input)? })
     }
 }
 

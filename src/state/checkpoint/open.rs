@@ -21,12 +21,14 @@ const MERGES_PER_STEP: usize = 4000;
 const UNLISTED_EXTENT: CorruptionError = CorruptionError::Malformed("it refers to an extent that it does not list");
 
 /// How the opener treats the leaves of tables that have summaries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LeafMode {
-    /// Leave them on disk without reading them.
+    /// The leaves stay on disk and are not read.
     Lazy,
-    /// Read and verify them, but do not keep them in memory.
+    /// The leaves are read and verified, but not kept in memory.
     Verify,
+    /// The leaves are loaded into memory.
+    #[default]
     Load,
 }
 
@@ -37,6 +39,7 @@ pub struct OpenedCheckpoint {
     pub checkpoint: CheckpointIndex,
 }
 
+#[derive(Default)]
 pub struct CheckpointOpener {
     manifest: Manifest,
     /// Collects the chunks of the index. `finish` passes them on to the `CheckpointIndex`.
@@ -58,6 +61,7 @@ pub struct CheckpointOpener {
 }
 
 /// Builds the tables from the index entries.
+#[derive(Default)]
 struct TableBuilders {
     /// Each part of the manifest with its inner nodes, its summaries and the sum of its leaf checksums.
     parts: Vec<(Part, InnerNodeBuilder, Builder, u64)>,
@@ -86,27 +90,17 @@ impl CheckpointOpener {
         }
         let builders = TableBuilders {
             parts: manifest.parts.iter().map(|part| (*part, InnerNodeBuilder::default(), Builder::new(), 0)).collect(),
-            part_index: 0,
-            previous_sole_key: Vec::new(),
-            key: Vec::new(),
             required_leaves: vec![Vec::new(); usage.extents.len()],
             leaf_mode,
             usage,
+            ..TableBuilders::default()
         };
         Ok(CheckpointOpener {
             runs: RunMerger::new(&manifest.runs),
             missing_chunks: manifest.index_chunks().count(),
             manifest,
-            merge_cursor: None,
-            is_merged: false,
-            requested_blocks: 0,
-            loaded_blocks: 0,
-            early_blocks: BTreeMap::new(),
-            histories: BTreeMap::new(),
             builders,
-            tables: Vec::new(),
-            in_flight: BTreeMap::new(),
-            decoder: LeafDecoder::default(),
+            ..CheckpointOpener::default()
         })
     }
 
@@ -132,12 +126,11 @@ impl CheckpointOpener {
             let bytes = leaf_ref.location.slice(offset, bytes);
             if self.manifest.parts[index].has_summaries && self.builders.leaf_mode == LeafMode::Verify {
                 self.decoder.verify(leaf_ref, bytes)?;
-            } else if !self.tables[index].install_leaf(
-                leaf_ref,
-                self.decoder.decode(leaf_ref, bytes)?,
-                &mut self.builders.key,
-            ) {
-                return Err(CorruptionError::Malformed("a leaf differs from its entry in the index"));
+            } else {
+                let image = self.decoder.decode(leaf_ref, bytes)?;
+                if !self.tables[index].install_leaf(leaf_ref, image, &mut self.builders.key) {
+                    return Err(CorruptionError::Malformed("a leaf differs from its entry in the index"));
+                }
             }
             group.pop();
         }
@@ -200,15 +193,13 @@ impl CheckpointOpener {
                 parts.push((realm, table_number, LoadedPart::Table(table)));
             }
         }
-        let empty = CheckpointIndex::new(usage.extent_bytes);
-        let pending_load = Some(Box::new((self.runs, Builder::new())));
         let checkpoint = CheckpointIndex {
-            pending_load,
-            generation: FIRST_GENERATION + 1,
-            saved_generations,
             manifest: self.manifest,
             usage,
-            ..empty
+            saved_generations,
+            pending_load: Some(Box::new((self.runs, Builder::new()))),
+            generation: FIRST_GENERATION + 1,
+            ..Default::default()
         };
         Ok(OpenedCheckpoint { parts, checkpoint })
     }
@@ -221,7 +212,7 @@ impl ReadTask for CheckpointOpener {
         }
         if let Some(block) = self.manifest.blocks.get(self.requested_blocks) {
             self.requested_blocks += 1;
-            return Some(block.location.read_request(ReadTag::Block(self.requested_blocks - 1)));
+            return Some(ReadRequest::new(block.location, ReadTag::Block(self.requested_blocks - 1)));
         }
         let required_leaves = &mut self.builders.required_leaves;
         let group =
@@ -257,10 +248,9 @@ impl TableBuilders {
         *checksum_total = checksum_total.wrapping_add(leaf_ref.location.checksum);
         // The separator in the inner node only has to sort after the previous leaf's last key. If that key is known, use the
         // shortest prefix of `key` that does.
-        let length = if self.previous_sole_key.is_empty() {
-            key.len()
-        } else {
-            index::common_prefix_len(&self.previous_sole_key, key) + 1
+        let length = match &self.previous_sole_key[..] {
+            [] => key.len(),
+            previous_key => index::common_prefix_len(previous_key, key) + 1,
         };
         inner_builder.push(&key[..length], leaf_ref);
         self.previous_sole_key.clear();

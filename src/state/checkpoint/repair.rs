@@ -42,6 +42,11 @@ impl SuspectLeaf {
         LeafRequest { id: split_key(&self.key).0, leaf_ref: self.leaf_ref }
     }
 
+    /// The leaf's offset in the stream, which identifies the leaf.
+    pub fn offset(&self) -> u64 {
+        self.leaf_ref.location.offset
+    }
+
     pub fn first_key(&self) -> &[u8] {
         split_key(&self.key).1
     }
@@ -75,7 +80,8 @@ impl CheckpointIndex {
     pub fn search(&mut self, suspects: &mut Vec<SuspectLeaf>) {
         let (search, size) = (&mut self.search, self.usage.extent_bytes);
         if search.extents.is_empty() {
-            (search.extents, search.last_key) = (std::mem::take(&mut search.next_extents), Vec::new());
+            search.extents = std::mem::take(&mut search.next_extents);
+            search.last_key.clear();
         }
         for (index, (key, value)) in self.index.ascend(Bound::Excluded(&search.last_key)).enumerate() {
             let leaf_ref = Entry::decode_trusted(value).leaf_ref;
@@ -136,9 +142,8 @@ impl CheckpointIndex {
                 is_needed
             });
             let entries = first.into_iter().chain(following).filter(|(key, _)| key.starts_with(&id));
-            build_response(
-                entries.filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref)).collect(),
-            )
+            let images = entries.filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref));
+            build_response(images.collect())
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Merges the runs of an index while their chunks are still being read.
 
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -20,7 +21,7 @@ pub enum MergeStep {
 }
 
 /// A position in a run.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Cursor {
     locations: Vec<Location>,
     /// The number of fully decoded chunks.
@@ -37,7 +38,8 @@ impl Cursor {
     fn advance(&mut self) -> Result<MergeStep, CorruptionError> {
         if matches!(self.chunks.front(), Some(Some(chunk)) if chunk.len() == self.value.end) {
             self.chunks.pop_front();
-            (self.decoded_chunks, self.value) = (self.decoded_chunks + 1, 0..0);
+            self.decoded_chunks += 1;
+            self.value = 0..0;
         }
         let Some(Some(chunk)) = self.chunks.front() else {
             return Ok(if self.decoded_chunks == self.locations.len() { MergeStep::End } else { MergeStep::Wait });
@@ -51,7 +53,7 @@ impl Cursor {
 }
 
 /// A k-way merge of runs. For equal keys the newest run wins, and an empty value is a tombstone.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct RunMerger {
     /// One cursor per run, oldest run first.
     cursors: Vec<Cursor>,
@@ -64,15 +66,8 @@ pub struct RunMerger {
 
 impl RunMerger {
     pub fn new(runs: &[Vec<Location>]) -> RunMerger {
-        let cursor = |locations: &Vec<Location>| Cursor {
-            locations: locations.clone(),
-            decoded_chunks: 0,
-            chunks: VecDeque::new(),
-            key: Vec::new(),
-            value: 0..0,
-        };
-        let cursors = runs.iter().map(cursor).collect();
-        RunMerger { cursors, order: Vec::new(), consumed: (0..runs.len()).collect(), last_key: Vec::new() }
+        let cursors = runs.iter().map(|run| Cursor { locations: run.clone(), ..Cursor::default() }).collect();
+        RunMerger { cursors, consumed: (0..runs.len()).collect(), ..RunMerger::default() }
     }
 
     /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in flight.
@@ -81,7 +76,7 @@ impl RunMerger {
             let index = cursor.decoded_chunks + cursor.chunks.len();
             let location = *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
             cursor.chunks.push_back(None);
-            Some(location.read_request(ReadTag::IndexChunk(run, index)))
+            Some(ReadRequest::new(location, ReadTag::IndexChunk(run, index)))
         })
     }
 
@@ -108,14 +103,12 @@ impl RunMerger {
             self.consumed.push(run);
             let Cursor { key, value, .. } = &self.cursors[run];
             match key.cmp(&self.last_key) {
-                std::cmp::Ordering::Less => return Err(MALFORMED),
-                std::cmp::Ordering::Equal => {}
-                std::cmp::Ordering::Greater => {
-                    self.last_key.clone_from(key);
-                    if !value.is_empty() {
-                        return Ok(MergeStep::Entry);
-                    }
-                }
+                Ordering::Less => return Err(MALFORMED),
+                Ordering::Equal => continue, // A newer run has already supplied this key.
+                Ordering::Greater => self.last_key.clone_from(key),
+            }
+            if !value.is_empty() {
+                return Ok(MergeStep::Entry);
             }
         }
     }

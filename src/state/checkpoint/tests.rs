@@ -22,16 +22,17 @@ fn checkpoint_is_isolated_from_later_changes() {
             let count = *node.rng.pick(&[0, 20, 300, key_space]);
             node.mutate_randomly(count, key_space, remove_rate);
             if node.rng.chance(0.05) {
-                (node.state.tables[1], node.models[1]) = Default::default();
+                node.state.tables[1] = Table::new();
+                node.models[1].clear();
             }
             if node.rng.chance(0.3) {
-                node.root.1.iter().for_each(|extent| node.checkpoint.on_damaged_extent(*extent));
+                node.extents.iter().for_each(|extent| node.checkpoint.on_damaged_extent(*extent));
                 assert!(node.repair().is_empty());
             }
             let (models, history_digest) = (node.models.clone(), node.state.history.digest());
             let failure_rate = *node.rng.pick(&[0.0, 0.0, 0.003, 0.02, 0.1]);
             let evict_rate = *node.rng.pick(&[0.0, 0.3]);
-            let is_saved = node.save(|node| {
+            let is_saved = node.save_with(|node| {
                 node.mutate_randomly(5, key_space, remove_rate);
                 let passes = node.rng.chance(evict_rate).into();
                 node.evict(passes);
@@ -40,14 +41,12 @@ fn checkpoint_is_isolated_from_later_changes() {
             if !is_saved {
                 continue;
             }
-            let (mut state, _) = node.open(LeafMode::Load).unwrap();
+            let mut state = node.saved_state();
             assert!(state.tables.iter().map(records).eq(models.iter().cloned()), "seed {seed} round {round}");
             assert_eq!(state.history.digest(), history_digest);
             let summarized = models[0].iter().filter(|(_, value)| value.first() == Some(&0));
-            assert_eq!(
-                records(&state.tables[0].take_summaries().unwrap()),
-                summarized.map(|(key, _)| (key.clone(), vec![0])).collect()
-            );
+            let summaries = records(&state.tables[0].take_summaries().unwrap());
+            assert_eq!(summaries, summarized.map(|(key, _)| (key.clone(), vec![0])).collect());
             if node.rng.chance(0.3) {
                 // Restart the node and continue with its leaves on disk.
                 node.restart();
@@ -78,7 +77,8 @@ fn eviction_skips_used_and_dirty_leaves_and_preserves_views() {
     let (later_view, mut frozen) = (table.view(), table.freeze());
     let new_model = node.models[0].clone();
     (0..1_000).for_each(|n| node.put(0, key(n), vec![3; 1_000]));
-    assert!(node.save(|_| true) && records(&view) == old_model && records(&later_view) == new_model);
+    node.save();
+    assert!(records(&view) == old_model && records(&later_view) == new_model);
     assert!(std::iter::from_fn(|| frozen.next().map(|(key, value)| (key.to_vec(), value.to_vec()))).eq(new_model));
 }
 
@@ -87,9 +87,9 @@ fn cleaner_moves_evicted_leaves_without_blocking() {
     let mut node = filled_node(4_000, 1_000);
     (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
     for _ in 0..12 {
-        assert!(node.save(|node| (node.evict(1), true).1));
+        assert!(node.save_with(|node| (node.evict(1), true).1));
     }
-    assert!(node.checkpoint.bytes() < 2_000_000 && node.disk.1.load(Ordering::Relaxed) == 0);
+    assert!(node.checkpoint.bytes() < 2_000_000 && node.disk.blocking_reads.load(Ordering::Relaxed) == 0);
     assert_eq!(records(&node.state.tables[0]).len(), 1_000);
 }
 
@@ -97,30 +97,28 @@ fn cleaner_moves_evicted_leaves_without_blocking() {
 fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
     let (mut node, mut peer) = (filled_node(2_000, 100), Node::new(2));
     (0..2_000).for_each(|n| peer.put(0, key(n * 7 % 2_000), vec![1; 100]));
-    assert!(peer.save(|_| true));
+    peer.save();
     [&mut node, &mut peer].into_iter().for_each(|node| node.evict(2));
     for number in [3, 20] {
-        node.disk.0.insert(number, corrupt_extent());
+        node.disk.extents.insert(number, corrupt_extent());
         node.checkpoint.on_damaged_extent(number);
     }
     node.attach();
     let (suspects, mut loader) = (node.repair(), LeafLoader::default());
     assert!(suspects.len() >= 3);
     peer.put(0, suspects[0].first_key().to_vec(), vec![2; 100]);
-    let responses: Vec<_> = suspects
-        .iter()
-        .map(|suspect| peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspect.repair_request()).unwrap())
-        .collect();
+    let mut serve =
+        |suspect: &SuspectLeaf| peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspect.repair_request());
+    let responses: Vec<_> = suspects.iter().map(|suspect| serve(suspect).unwrap()).collect();
     assert!(!loader.repair(&mut node.state, &suspects[0], &responses[1]));
     for (suspect, response) in suspects.iter().zip(responses) {
-        assert!(
-            loader.repair(&mut node.state, suspect, &response)
-                && node.checkpoint.mark_for_rewrite(&mut node.state, suspect)
-        );
+        assert!(loader.repair(&mut node.state, suspect, &response));
+        assert!(node.checkpoint.mark_for_rewrite(&mut node.state, suspect));
     }
-    assert!(node.save(|_| true) && node.checkpoint.damaged_count() == 0);
-    assert_eq!(records(&node.open(LeafMode::Load).unwrap().0.tables[0]), node.models[0]);
-    assert!(peer.save(|_| true));
+    node.save();
+    assert_eq!(node.checkpoint.damaged_count(), 0);
+    assert_eq!(records(&node.saved_state().tables[0]), node.models[0]);
+    peer.save();
     assert_eq!(peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspects[0].repair_request()), None);
 }
 
@@ -135,8 +133,15 @@ fn key(n: u64) -> Vec<u8> {
 fn filled_node(records: u64, length: usize) -> Node {
     let mut node = Node::new(1);
     (0..records).for_each(|n| node.put(0, key(n), vec![1; length]));
-    assert!(node.save(|_| true));
+    node.save();
     node
+}
+
+fn overwrite_randomly(node: &mut Node, count: usize, key_space: u64) {
+    for _ in 0..count {
+        let number = node.rng.below(key_space);
+        node.put(0, key(number), vec![2; 1_000]);
+    }
 }
 
 #[test]
@@ -147,19 +152,12 @@ fn write_and_space_amplification_are_bounded() {
         if round == 100 {
             node.written_bytes = 0; // Measure from here on, when the cleaner has reached its steady state.
         }
-        for _ in 0..200 {
-            let n = node.rng.below(10_000);
-            node.put(0, key(n), vec![2; 1_000]);
-        }
-        assert!(node.save(|_| true));
+        overwrite_randomly(&mut node, 200, 10_000);
+        node.save();
         max_bytes = max_bytes.max(node.checkpoint.bytes());
     }
     let changed_bytes = 100 * 200 * 1_000;
-    assert!(
-        node.written_bytes < changed_bytes / 2 * 3,
-        "{} bytes were written for {changed_bytes}",
-        node.written_bytes
-    );
+    assert!(node.written_bytes < changed_bytes / 2 * 3, "{} bytes were written", node.written_bytes);
     assert!(max_bytes < 20_000_000, "the checkpoint has taken {max_bytes} bytes");
 }
 
@@ -167,9 +165,9 @@ fn write_and_space_amplification_are_bounded() {
 fn cleaner_frees_sparse_extents() {
     let mut node = filled_node(4_000, 1_000);
     (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
-    (0..12).for_each(|_| assert!(node.save(|_| true)));
+    (0..12).for_each(|_| node.save());
     assert!(node.checkpoint.bytes() < 2_000_000, "{} bytes hold a state of a million", node.checkpoint.bytes());
-    assert_eq!(node.open(LeafMode::Load).unwrap().0.tables[0].digest(), node.state.tables[0].digest());
+    assert_eq!(node.saved_state().tables[0].digest(), node.state.tables[0].digest());
 }
 
 /// Regression: a checkpoint that changed half of the leaves took twice the size of the state, leaving no space to receive a
@@ -180,17 +178,10 @@ fn checkpoint_stays_near_its_disk_limit() {
         let mut node = filled_node(4_000, 1_000);
         node.disk_limit = node.checkpoint.bytes() / 7 * 9;
         for round in 0..8 {
-            for _ in 0..count {
-                let n = node.rng.below(4_000);
-                node.put(0, key(n), vec![2; 1_000]);
-            }
-            assert!(node.save(|_| true));
+            overwrite_randomly(&mut node, count, 4_000);
+            node.save();
             let bytes = node.checkpoint.bytes();
-            assert!(
-                bytes < node.disk_limit / 9 * 10,
-                "{count} writes, round {round}: {bytes} bytes, room for {}",
-                node.disk_limit
-            );
+            assert!(bytes < node.disk_limit / 9 * 10, "{count} writes, round {round}: {bytes} bytes");
         }
     }
 }
@@ -202,9 +193,8 @@ fn prefetched_leaves_and_counts_need_no_blocking_reads() {
     let (table, mut prefetch) = (&node.state.tables[0], Vec::new());
     let evicted_before = table.evicted_count();
     [10, 4_000].into_iter().for_each(|n| table.prefetcher(&mut prefetch).add_key(&key(n)));
-    table
-        .prefetcher(&mut prefetch)
-        .add_range(ScanRange { from: &key(1_000), end: Some(&key(1_300)), reverse: false }, usize::MAX);
+    let range = ScanRange { from: &key(1_000), end: Some(&key(1_300)), reverse: false };
+    table.prefetcher(&mut prefetch).add_range(range, usize::MAX);
     table.prefetcher(&mut prefetch).add_range(ScanRange { from: &key(2_000), end: None, reverse: false }, 50);
     node.load_leaves(prefetch);
     let table = &node.state.tables[0];
@@ -220,51 +210,49 @@ fn damaged_extent_is_detected_and_repaired_from_memory() {
     for index in 0.. {
         let mut node = filled_node(300, 100);
         node.state.history.push(None, ChangeKind::Created, &[&[3; 9_000]]);
-        assert!(node.save(|_| true));
-        let Some(&number) = node.root.1.get(index) else { return assert!(index > 10) };
-        node.disk.0.insert(number, corrupt_extent());
-        assert!(matches!(node.open(LeafMode::Load), Err(CorruptionError::Checksum { .. })), "strip {number}");
-        assert!(matches!(node.open(LeafMode::Verify), Err(CorruptionError::Checksum { .. })), "strip {number}");
+        node.save();
+        let Some(&number) = node.extents.get(index) else { return assert!(index > 10) };
+        node.disk.extents.insert(number, corrupt_extent());
+        assert!(matches!(node.open(LeafMode::Load), Err(CorruptionError::Checksum { .. })), "extent {number}");
+        assert!(matches!(node.open(LeafMode::Verify), Err(CorruptionError::Checksum { .. })), "extent {number}");
         node.checkpoint.on_damaged_extent(number);
-        assert!(
-            node.repair().is_empty()
-                && node.checkpoint.damaged_count() == 1
-                && node.save(|_| true)
-                && node.checkpoint.damaged_count() == 0
-        );
-        assert_eq!(records(&node.open(LeafMode::Load).unwrap().0.tables[0]), node.models[0]);
+        assert!(node.repair().is_empty() && node.checkpoint.damaged_count() == 1);
+        node.save();
+        assert_eq!(node.checkpoint.damaged_count(), 0);
+        assert_eq!(records(&node.saved_state().tables[0]), node.models[0]);
     }
 }
 
 #[test]
 fn replacing_uncollected_table_aborts_checkpoint() {
     let mut node = filled_node(300, 100);
-    assert!(!node.save(|node| {
+    assert!(!node.save_with(|node| {
         node.state.tables[0] = Table::new();
         true
     }));
-    assert!(node.save(|_| true) && node.open(LeafMode::Load).unwrap().0.tables[0].is_empty());
+    node.save();
+    assert!(node.saved_state().tables[0].is_empty());
 }
 
 /// Regression: the cleaner mistook a removed leaf's neighbour for that leaf, and wrote the neighbour twice in one step. An
 /// abandoned checkpoint then restored the wrong index entry for the neighbour.
 #[test]
 fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
-    for slices in 0.. {
+    for steps in 0.. {
         let mut node = filled_node(400, 1_000);
         for n in (0..400).filter(|n| n % 4 != 2) {
             node.state.tables[0].remove(&key(n));
             node.models[0].remove(&key(n));
         }
-        assert!(node.save(|_| true));
-        let mut remaining = 0..slices;
-        let is_saved = node.save(|node| {
+        node.save();
+        let mut remaining = 0..steps;
+        let is_saved = node.save_with(|node| {
             node.state.tables[0].remove(&key(50));
             node.models[0].remove(&key(50));
             remaining.next().is_some()
         });
-        assert!(node.save(|_| true));
-        assert_eq!(records(&node.open(LeafMode::Load).unwrap().0.tables[0]), node.models[0], "after {slices} slices");
+        node.save();
+        assert_eq!(records(&node.saved_state().tables[0]), node.models[0], "after {steps} steps");
         if is_saved {
             break;
         }

@@ -15,13 +15,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use quorate_base::Block;
-use quorate_base::checksum::hash64;
 
 use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
 use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
 use super::manifest::{HistoryBlock, Manifest, Part};
 use super::stream::Appender;
-use super::{Location, PartId, StateParts, SummaryFn};
+use super::{PartId, StateParts, SummaryFn};
 use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX, PrefetchSet};
 use crate::{Table, history};
 
@@ -48,7 +47,7 @@ pub enum WriteStep {
     TableReplaced,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     /// Collecting the dirty leaves of the table at this position.
     Collect(usize),
@@ -60,9 +59,11 @@ enum Phase {
     Leaves,
     Blocks,
     Index,
+    #[default]
     Done,
 }
 
+#[derive(Default)]
 pub struct CheckpointWriter {
     phase: Phase,
     tables: Vec<(PartId, Option<SummaryFn>)>,
@@ -73,8 +74,10 @@ pub struct CheckpointWriter {
     manifest: Manifest,
     stream: Appender,
     cleaner_pass: Option<CleanerPass>,
-    /// How many more entries the cleaner may visit, and how many more bytes it may move.
-    cleaner_quota: (usize, usize),
+    /// How many more index entries the cleaner may visit.
+    visit_quota: usize,
+    /// How many more bytes the cleaner may move.
+    move_quota_bytes: usize,
     /// The leaves to write, each with its `modified_index`. A leaf that is only moved keeps its old `modified_index`.
     leaves: VecDeque<(PartId, LeafImage, u64)>,
     /// The index keys of the leaves that the cleaner will move once they are in memory.
@@ -123,39 +126,25 @@ impl CheckpointWriter {
         }
         let mut blocks = VecDeque::new();
         for (id, history) in parts.histories() {
-            let history = history.freeze();
             let (count, bytes, digest) = (history.len(), history.bytes(), history.digest());
             manifest.parts.push(Part { id, has_summaries: false, count, bytes, digest });
-            blocks.extend(history.map(|block| (id, block, index)));
+            blocks.extend(history.freeze().map(|block| (id, block, index)));
         }
         manifest.parts.sort_by_key(|part| part.id);
         // If an eighth of the checkpoint or more has changed, the cleaner scans the whole index anyway. In that case, drop an
         // unfinished pass and plan a new one.
         let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.bytes() / 8);
+        let usage = ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
         CheckpointWriter {
             phase: Phase::Collect(0),
             tables,
             generation,
             index,
-            stream: Appender::new(
-                ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone()),
-                manifest.next_extent,
-            ),
+            stream: Appender::new(usage, manifest.next_extent),
             manifest,
             cleaner_pass: cleaner_pass.or_else(|| checkpoint.plan_cleaner_pass(disk_limit, changed_bytes)),
-            cleaner_quota: (0, 0),
-            leaves: VecDeque::new(),
-            pending_moves: VecDeque::new(),
-            leaf_bytes: 0,
             blocks,
-            changes: Table::new(),
-            undo: Vec::new(),
-            step_undo: RecordEncoder::default(),
-            is_full_run: false,
-            last_key: Vec::new(),
-            encoder: RecordEncoder::default(),
-            key: Vec::new(),
-            scratch: Vec::new(),
+            ..CheckpointWriter::default()
         }
     }
 
@@ -188,10 +177,10 @@ impl CheckpointWriter {
         assert!(self.manifest.next_extent >= checkpoint.manifest.next_extent, "extent numbers would be reused");
         checkpoint.saved_generations = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
         checkpoint.stale_keys.clear();
-        let is_used = |number: &u64| self.stream.usage.extents.binary_search_by_key(number, |extent| extent.0).is_ok();
-        checkpoint.damaged_extents.retain(is_used);
-        (checkpoint.manifest, checkpoint.usage, checkpoint.cleaner_pass) =
-            (self.manifest, self.stream.usage, self.cleaner_pass);
+        checkpoint.damaged_extents.retain(|number| self.stream.usage.contains(*number));
+        checkpoint.manifest = self.manifest;
+        checkpoint.usage = self.stream.usage;
+        checkpoint.cleaner_pass = self.cleaner_pass;
     }
 
     /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for the next checkpoint.
@@ -238,8 +227,9 @@ impl CheckpointWriter {
                 && let Some((id, image, modified_index)) = self.leaves.pop_front()
             {
                 self.leaves.get(1).inspect(|(_, next_image, _)| next_image.prefetch());
-                self.write_leaf((id, modified_index), &image, &mut keys[group_len], &mut values[group_len]);
-                (group_len, bytes) = (group_len + 1, bytes + image.size());
+                self.write_leaf(id, modified_index, &image, &mut keys[group_len], &mut values[group_len]);
+                group_len += 1;
+                bytes += image.size();
             }
             checkpoint.index.prefetch_paths(&keys[..group_len]);
             for (key, value) in keys.iter().zip(&mut values).take(group_len) {
@@ -253,7 +243,8 @@ impl CheckpointWriter {
     /// Appends a leaf to the stream, and stores its index entry in `key` and `value`.
     fn write_leaf(
         &mut self,
-        (id, modified_index): (PartId, u64),
+        id: PartId,
+        modified_index: u64,
         image: &LeafImage,
         key: &mut Vec<u8>,
         value: &mut Vec<u8>,
@@ -277,14 +268,8 @@ impl CheckpointWriter {
         self.scratch.clear();
         self.scratch.extend_from_slice(block.ends.as_flattened());
         self.scratch.extend_from_slice(&block.bytes);
-        let location = self.append();
-        self.manifest.blocks.push(HistoryBlock {
-            id,
-            first_entry: block.first,
-            entries: block.ends.len() as u64,
-            modified_index,
-            location,
-        });
+        let location = self.stream.append_raw(&self.scratch);
+        self.manifest.blocks.push(HistoryBlock::new(id, &block, modified_index, location));
     }
 
     /// Writes the next chunk of the new run, which holds either the changed entries or the whole index.
@@ -305,13 +290,7 @@ impl CheckpointWriter {
             return;
         }
         self.last_key.clone_from(&self.encoder.last_key);
-        std::mem::swap(&mut self.scratch, &mut self.encoder.bytes);
-        let location = self.append();
+        let location = self.stream.append_raw(&self.encoder.bytes);
         self.manifest.runs.last_mut().expect("the run was begun").push(location);
-    }
-
-    /// Appends `scratch` to the stream.
-    fn append(&mut self) -> Location {
-        self.stream.append(&self.scratch, hash64(&self.scratch))
     }
 }

@@ -79,7 +79,9 @@ impl Links {
     /// anywhere.
     pub fn push(&mut self, number: u64, distance: u64) {
         if self.chunks.is_empty() {
-            (self.first_chunk, self.first, self.linked_end) = (number / CHUNK_LEN as u64, number, number);
+            self.first_chunk = number / CHUNK_LEN as u64;
+            self.first = number;
+            self.linked_end = number;
         }
         if self.position(number).0 == self.chunks.len() {
             self.chunks.push_back(Box::new([Link::default(); CHUNK_LEN]));

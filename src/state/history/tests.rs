@@ -19,12 +19,8 @@ impl Model {
 
     fn check(&self, history: &History) {
         assert_eq!((history.end(), history.first() <= self.first), (self.entries.len() as u64, true));
-        let actual: Vec<_> = history.iter_from(self.first).map(|e| (e.number, e.previous, e.body.to_vec())).collect();
-        let expected = (self.first..history.end()).map(|n| {
-            let (previous, body) = self.get(n);
-            (n, previous, body.to_vec())
-        });
-        assert!(actual.into_iter().eq(expected), "entries");
+        let actual = history.iter_from(self.first).map(|entry| (entry.number, (entry.previous, entry.body)));
+        assert!(actual.eq((self.first..history.end()).map(|number| (number, self.get(number)))));
         let bytes = |from: u64| history.iter_from(from).map(|entry| entry.bytes as u64).sum::<u64>();
         assert_eq!((history.bytes(), history.bytes_from(self.first)), (bytes(0), bytes(self.first)));
     }
@@ -44,7 +40,8 @@ impl Model {
             let limit = rng.between(self.first, from);
             let (mut expected, mut length) = (from, 0u32);
             while let Some(previous) = self.get(expected).0.filter(|previous| *previous >= limit) {
-                (expected, length) = (previous, length + 1);
+                expected = previous;
+                length += 1;
             }
             let mut steps = 0;
             assert_eq!(history.walk_back(from, limit, &mut steps), expected, "from {from} to {limit}");
@@ -104,20 +101,15 @@ fn history_behaves_like_list() {
                 let target = rng.between(history.first(), history.end());
                 let lifecycle_entries: Vec<u64> = history.lifecycle_entries(target).map(|entry| entry.number).collect();
                 let expected = model.lifecycle_entries.iter().filter(|number| **number >= target);
-                assert!(
-                    lifecycle_entries.is_sorted()
-                        && expected.clone().all(|number| lifecycle_entries.binary_search(number).is_ok())
-                );
+                assert!(lifecycle_entries.is_sorted());
+                assert!(expected.clone().all(|number| lifecycle_entries.binary_search(number).is_ok()));
                 if !history.blocks.iter().any(|block| block.lifecycle_entries.is_none()) {
-                    assert_eq!(lifecycle_entries.len(), expected.count(), "of blocks that were not loaded it is known");
+                    assert_eq!(lifecycle_entries.len(), expected.count(), "the list is exact without loaded blocks");
                 }
-                let end = history.end();
-                let found = history.partition_point(|body| {
-                    (history.first()..end)
-                        .find(|n| std::ptr::eq(history.entry(*n).unwrap().body, body))
-                        .is_some_and(|n| n < target)
-                });
-                assert_eq!(found, target);
+                let is_before = |body: &[u8]| {
+                    history.iter_from(0).any(|entry| entry.number < target && std::ptr::eq(entry.body, body))
+                };
+                assert_eq!(history.partition_point(is_before), target);
             }
         }
     }
@@ -143,7 +135,7 @@ fn frozen_history_ignores_later_writes() {
             number += 1;
         }
     }
-    assert!(number == end && frozen.next().is_none() && frozen.digest() == digest);
+    assert!(number == end && frozen.next().is_none() && frozen.digest == digest);
     assert!(history.first() > first && history.digest() != digest);
 }
 
@@ -154,7 +146,7 @@ fn load_rejects_invalid_blocks() {
     for (first, list, bytes, case) in [
         (7, &[][..], &[][..], "no entries"),
         (7, &[0], &[], "no distance"),
-        (7, &[1], &[8], "it follows what never was"),
+        (7, &[1], &[8], "a predecessor before entry 0"),
         (7, &[1], &[0, 0], "bytes behind the last entry"),
         (7, &[2], &[0], "bytes that are not there"),
         (7, &[2, 1], &[0, 0], "an entry that ends before it begins"),
@@ -163,16 +155,14 @@ fn load_rejects_invalid_blocks() {
     }
     let full_block = vec![0; BLOCK_BYTES];
     let overfull_ends = ends(&[BLOCK_BYTES as u32, BLOCK_BYTES as u32 + 1]);
-    assert!(
-        History::default().load(7, &overfull_ends, &[&full_block[..], &[0]].concat()).is_err(),
-        "it was full before"
-    );
+    let result = History::default().load(7, &overfull_ends, &[&full_block[..], &[0]].concat());
+    assert!(result.is_err(), "an entry in a block that was already full");
     history.load(7, &ends(&[BLOCK_BYTES as u32]), &full_block).unwrap();
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "a gap");
-    assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "again");
+    assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "a repeated block");
     history.load(8, &ends(&[3]), &[1, 5, 5]).unwrap();
     assert_eq!((history.len(), history.successor(7), history.entry(8).unwrap().previous), (2, Some(8), Some(7)));
-    assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the one before it is not full");
+    assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the previous block is not full");
 }
 
 /// With a single deletion in the history, only the block that contains it has to be read.
@@ -188,7 +178,7 @@ fn blocks_without_deletes_are_skipped_unread() {
     let is_old = |body: &[u8]| u64::from_le_bytes(*body.first_chunk().unwrap()) < 19_000;
     assert_eq!(history.skip_entries(5, 10, is_old), Some((10, 1_010)));
     assert_eq!(history.skip_entries(first - 3, 10, is_old), Some((3, 303)), "no further than the block");
-    assert_eq!(history.skip_entries(history.blocks[delete_block].first, 10, is_old), None, "one of them must be read");
-    assert_eq!(history.skip_entries(19_990, 10, is_old), None, "its last one may not go yet");
+    assert_eq!(history.skip_entries(history.blocks[delete_block].first, 10, is_old), None, "it has a deletion");
+    assert_eq!(history.skip_entries(19_990, 10, is_old), None, "the last entry must be retained");
     assert_eq!(history.skip_entries(20_000, 10, is_old), None);
 }

@@ -44,8 +44,7 @@ impl SizeCalculator {
                     None => drop(self.parts.pop()),
                 },
                 Some((_, _, Part::History(history))) => {
-                    let blocks =
-                        history.map(|block| padded_len(BLOCK_HEADER_BYTES + 4 * block.ends.len() + block.bytes.len()));
+                    let blocks = history.map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
                     self.length += blocks.sum::<u64>();
                     self.parts.pop();
                     self.finish_chunk();
@@ -63,6 +62,7 @@ impl SizeCalculator {
         if self.records > 0 {
             self.length += padded_len(self.bytes);
         }
-        (self.records, self.bytes) = (0, 0);
+        self.records = 0;
+        self.bytes = 0;
     }
 }

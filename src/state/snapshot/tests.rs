@@ -9,10 +9,8 @@ fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
         for _ in 0..size {
             let key = rng.below(1 << 40).to_be_bytes();
             let max_len = if rng.chance(0.001) { 400_000 } else { 200 };
-            table.put(
-                crate::TableKey::new(&key[..rng.between(3, 8) as usize]).unwrap(),
-                &vec![rng.next_u64() as u8; rng.below(max_len) as usize],
-            );
+            let key = crate::TableKey::new(&key[..rng.between(3, 8) as usize]).unwrap();
+            table.put(key, &vec![rng.next_u64() as u8; rng.below(max_len) as usize]);
         }
         table
     };
@@ -28,26 +26,22 @@ fn encode_tables(tables: &[Table], step_records: usize) -> Vec<u8> {
     encode_all(new_encoder(tables), step_records)
 }
 
-fn encode_all(mut encoder: SnapshotEncoder, step_records: usize) -> Vec<u8> {
-    let mut out = Vec::new();
+fn encode_all(encoder: SnapshotEncoder, step_records: usize) -> Vec<u8> {
+    encode_chunks(encoder, step_records).concat()
+}
+
+fn encode_chunks(mut encoder: SnapshotEncoder, step_records: usize) -> Vec<Vec<u8>> {
+    let mut chunks = Vec::new();
     loop {
         match encoder.advance(step_records) {
             EncodeStep::More => {}
-            EncodeStep::Chunk(block) => out.extend_from_slice(block.padded()),
-            EncodeStep::End => return out,
+            EncodeStep::Chunk(block) => chunks.push(block.padded().to_vec()),
+            EncodeStep::End => return chunks,
         }
     }
 }
 
-fn load(bytes: &[u8]) -> Result<Vec<(u8, u8, Table)>, SnapshotError> {
-    let table = |(realm, table_number, part)| match part {
-        LoadedPart::Table(table) => (realm, table_number, table),
-        LoadedPart::History(_) => panic!("a trail"),
-    };
-    Ok(load_parts(bytes)?.into_iter().map(table).collect())
-}
-
-fn load_parts(bytes: &[u8]) -> Result<Vec<(u8, u8, LoadedPart)>, SnapshotError> {
+fn load(bytes: &[u8]) -> Result<Vec<(u8, u8, LoadedPart)>, SnapshotError> {
     let mut loader = Loader::new(Index(7));
     for piece in bytes.chunks(10_000) {
         loader.feed(piece)?;
@@ -71,7 +65,7 @@ fn history_round_trips_with_numbers_and_chains() {
         let part = || vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))];
         let bytes = encode_all(SnapshotEncoder::new(Index(7), part()), 1_000);
         assert_eq!(bytes, encode_all(SnapshotEncoder::new(Index(7), part()), 33));
-        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load_parts(&bytes).unwrap().pop() else { panic!() };
+        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load(&bytes).unwrap().pop() else { panic!() };
         assert!(loaded.first() > start && loaded.first() == history.first() && loaded.end() == history.end());
         assert!(loaded.iter_from(0).eq(history.iter_from(0)));
         for n in history.first()..history.end() {
@@ -80,7 +74,7 @@ fn history_round_trips_with_numbers_and_chains() {
         }
         let mut corrupted = bytes.clone();
         corrupted[5_000] ^= 1;
-        assert!(load_parts(&corrupted).is_err());
+        assert!(load(&corrupted).is_err());
     }
 }
 
@@ -94,8 +88,8 @@ fn snapshots_round_trip_regardless_of_slicing() {
         let loaded = load(&bytes).unwrap();
         assert_eq!(loaded.len(), tables.len());
         for ((realm, table_number, loaded), (index, table)) in loaded.iter().zip(tables.iter().enumerate()) {
-            assert_eq!((usize::from(realm * 2 + table_number), loaded.digest()), (index, table.digest()));
-            assert_eq!((loaded.len(), loaded.bytes()), (table.len(), table.bytes()));
+            assert_eq!((usize::from(realm * 2 + table_number), loaded.bytes()), (index, table.bytes()));
+            assert_eq!(loaded.count_and_digest(), (table.len(), table.digest()));
         }
     }
 }
@@ -133,17 +127,7 @@ fn bit_flips_and_truncation_are_detected() {
 
 #[test]
 fn missing_or_repeated_chunk_is_detected() {
-    let mut rng = Rng::new(4);
-    let tables = random_tables(&mut rng, &[9_000]);
-    let mut encoder = new_encoder(&tables);
-    let mut chunks = Vec::new();
-    loop {
-        match encoder.advance(5_000) {
-            EncodeStep::More => {}
-            EncodeStep::Chunk(block) => chunks.push(block.padded().to_vec()),
-            EncodeStep::End => break,
-        }
-    }
+    let chunks = encode_chunks(new_encoder(&random_tables(&mut Rng::new(4), &[9_000])), 5_000);
     assert!(chunks.len() > 3);
     assert!(load(&chunks.concat()).is_ok());
     let missing_chunk: Vec<_> = [&chunks[..1], &chunks[2..]].concat();

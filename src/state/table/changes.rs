@@ -38,7 +38,7 @@ pub struct DirtyStats {
 struct Collector {
     /// Leaves of this generation or an earlier one are on disk already.
     saved_generation: u32,
-    /// Leaves whose first key is less than this were collected.
+    /// The scan has collected the leaves whose first key is less than this key.
     next_key: Vec<u8>,
 }
 
@@ -76,10 +76,8 @@ impl Default for ChangeTracker {
 
 impl ChangeTracker {
     pub fn for_view(&self) -> ChangeTracker {
-        ChangeTracker {
-            savepoint: (self.stale_keys.ends.len(), self.preserved_pages.len()),
-            ..ChangeTracker::default()
-        }
+        let savepoint = (self.stale_keys.ends.len(), self.preserved_pages.len());
+        ChangeTracker { savepoint, ..ChangeTracker::default() }
     }
 
     /// Marks the leaf as changed in this generation and returns its page. Set `changes_first_key` if the write changes the first
@@ -145,8 +143,11 @@ impl Table {
     /// Restores the table from a view that the current command took. Unlike an assignment, this preserves the tracking of dirty
     /// leaves.
     pub fn roll_back(&mut self, view: &Table) {
-        (self.root, self.count) = (view.root.clone(), view.count);
-        (self.bytes, self.digest, self.pool.paging.evicted_count) = (view.bytes, view.digest, view.evicted_count());
+        self.root = view.root.clone();
+        self.count = view.count;
+        self.bytes = view.bytes;
+        self.digest = view.digest;
+        self.pool.paging.evicted_count = view.evicted_count();
         let (stale_len, preserved_len) = view.pool.changes.savepoint;
         self.pool.changes.stale_keys.truncate(stale_len);
         self.pool.changes.preserved_pages.truncate(preserved_len);
@@ -156,8 +157,8 @@ impl Table {
         self.pool.changes.generation
     }
 
-    /// Begins generation `next`, and returns the stale keys of the previous one. With `saved_generation`, also begins to collect the leaves
-    /// that have changed after that generation.
+    /// Begins generation `next`, and returns the stale keys of the previous one. With `saved_generation`, also begins to collect
+    /// the leaves that have changed after that generation.
     pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
         let collector = saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
@@ -203,7 +204,8 @@ impl Table {
             match &node.children {
                 Children::Leaves(leaves) => return (&leaves[index..], upper_bound),
                 Children::Inners(inners) => {
-                    (upper_bound, node) = (node.upper_bound(index).or(upper_bound), &inners[index])
+                    upper_bound = node.upper_bound(index).or(upper_bound);
+                    node = &inners[index];
                 }
             }
         }

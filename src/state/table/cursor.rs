@@ -15,14 +15,14 @@ struct Cursor<'a> {
     paging: &'a Paging,
 }
 
-/// Records in ascending order of keys.
+/// An iterator over records in ascending key order.
 pub struct Ascend<'a> {
     cursor: Cursor<'a>,
     /// Index of the next record in the page.
     index: usize,
 }
 
-/// Records in descending order of keys.
+/// An iterator over records in descending key order.
 pub struct Descend<'a> {
     cursor: Cursor<'a>,
     /// One past the index of the next record in the page.
@@ -47,6 +47,18 @@ impl<'a> Cursor<'a> {
         cursor
     }
 
+    /// Extends the path to the child at `index`. Returns that child if it is an inner node, and otherwise loads its page.
+    #[inline]
+    fn enter_child(&mut self, node: &'a Inner, index: usize) -> Option<&'a Inner> {
+        self.path[self.depth] = Some((node, index));
+        self.depth += 1;
+        match &node.children {
+            Children::Leaves(leaves) => self.page = PageView(self.paging.page(&leaves[index])),
+            Children::Inners(inners) => return Some(&inners[index]),
+        }
+        None
+    }
+
     fn descend(&mut self, mut node: &'a Inner, seek: Seek<'_>) {
         loop {
             let index = match seek {
@@ -54,14 +66,9 @@ impl<'a> Cursor<'a> {
                 Seek::Last => node.children.len() - 1,
                 Seek::Key(key) => node.find(key),
             };
-            self.path[self.depth] = Some((node, index));
-            self.depth += 1;
-            match &node.children {
-                Children::Leaves(leaves) => {
-                    self.page = PageView(self.paging.page(&leaves[index]));
-                    return;
-                }
-                Children::Inners(inners) => node = &inners[index],
+            match self.enter_child(node, index) {
+                Some(child) => node = child,
+                None => return,
             }
         }
     }
@@ -76,13 +83,8 @@ impl<'a> Cursor<'a> {
                 continue;
             }
             let index = if forward { index + 1 } else { index - 1 };
-            self.path[self.depth] = Some((node, index));
-            self.depth += 1;
-            match &node.children {
-                Children::Leaves(leaves) => self.page = PageView(self.paging.page(&leaves[index])),
-                Children::Inners(inners) => {
-                    self.descend(&inners[index], if forward { Seek::First } else { Seek::Last });
-                }
+            if let Some(child) = self.enter_child(node, index) {
+                self.descend(child, if forward { Seek::First } else { Seek::Last });
             }
             return true;
         }

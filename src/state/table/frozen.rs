@@ -22,47 +22,33 @@ pub struct FrozenTable {
     read_ahead: Vec<Page>,
     page: Option<Page>,
     index: usize,
-    count: u64,
-    bytes: u64,
-    digest: u128,
+    /// The record count and the digest of the whole table.
+    pub(crate) count: u64,
+    pub(crate) digest: u128,
 }
 
 impl FrozenTable {
     pub(super) fn new(table: &Table) -> FrozenTable {
-        let Table { count, bytes, digest, .. } = *table;
+        let Table { count, digest, .. } = *table;
         let (levels, paging) = (vec![vec![table.root.clone()].into_iter()], table.pool.paging.for_view());
-        FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, index: 0, count, bytes, digest }
+        FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, index: 0, count, digest }
     }
 
-    /// Records in the whole table, whether read or not.
-    pub fn len(&self) -> u64 {
-        self.count
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.count == 0
-    }
-
-    /// Bytes of all keys and values.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    pub fn digest(&self) -> u128 {
-        self.digest
+    /// Whether all records of the current page have been returned.
+    fn is_page_done(&self) -> bool {
+        self.page.as_ref().is_none_or(|page| self.index == PageView(page).count())
     }
 
     /// Whether the next record may cost a blocking read.
     pub fn may_block(&self) -> bool {
-        let is_page_done = self.page.as_ref().is_none_or(|page| self.index == PageView(page).count());
         let is_evicted = |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..]);
-        is_page_done && self.read_ahead.is_empty() && self.levels.last().is_some_and(is_evicted)
+        self.is_page_done() && self.read_ahead.is_empty() && self.levels.last().is_some_and(is_evicted)
     }
 
     /// The next record.
     #[allow(clippy::should_implement_trait)] // The records borrow from `self`, which `Iterator` does not allow.
     pub fn next(&mut self) -> Option<(Key<'_>, &[u8])> {
-        while self.page.as_ref().is_none_or(|page| self.index == PageView(page).count()) {
+        while self.is_page_done() {
             self.page = None;
             self.page = Some(self.next_page()?);
             self.index = 0;
@@ -98,17 +84,13 @@ impl FrozenTable {
                 }
                 Node::Inner(inner) => {
                     // If the live table has replaced this node, take its children. Otherwise clone the references to them.
-                    let children = match Arc::try_unwrap(inner) {
-                        Ok(inner) => inner.children,
-                        Err(shared) => shared.children.clone(),
+                    let children =
+                        Arc::try_unwrap(inner).map_or_else(|shared| shared.children.clone(), |inner| inner.children);
+                    let children: Vec<Node> = match children {
+                        Children::Leaves(leaves) => leaves.into_iter().map(Node::Leaf).collect(),
+                        Children::Inners(inners) => inners.into_iter().map(Node::Inner).collect(),
                     };
-                    self.levels.push(
-                        match children {
-                            Children::Leaves(pages) => pages.into_iter().map(Node::Leaf).collect::<Vec<_>>(),
-                            Children::Inners(inners) => inners.into_iter().map(Node::Inner).collect(),
-                        }
-                        .into_iter(),
-                    );
+                    self.levels.push(children.into_iter());
                 }
             }
         }

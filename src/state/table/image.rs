@@ -13,8 +13,8 @@ use quorate_base::checksum::hash64;
 use super::leaf::LeafRef;
 use super::page::{self, Key, PAGE_MAX, Page, PageView};
 use super::page_pool::PagePool;
-use super::{KEY_MAX, prefetch_line, record_hash};
-use crate::checkpoint::CorruptionError;
+use super::{KEY_MAX, prefetch_lines, record_hash};
+use crate::location::CorruptionError;
 use crate::varint;
 
 /// An immutable copy-on-write reference to a leaf's page.
@@ -28,9 +28,7 @@ impl LeafImage {
 
     /// Prefetches the page, or its beginning if it is large.
     pub fn prefetch(&self) {
-        (0..self.size().min(PAGE_MAX))
-            .step_by(64)
-            .for_each(|offset| prefetch_line(self.0.as_ptr().wrapping_add(offset)));
+        prefetch_lines(self.0.as_ptr(), self.size().min(PAGE_MAX).div_ceil(64));
     }
 
     pub fn count(&self) -> usize {
@@ -105,8 +103,8 @@ impl LeafDecoder {
         let mut records = Vec::with_capacity((count as usize).min(PAGE_MAX));
         let (mut checksum, mut previous) = (0u64, None);
         for _ in 0..count {
-            let (tail, value) = (varint::decode(input)?, varint::decode(input)?);
-            let (tail, value) = (varint::take_bytes(input, tail)?, varint::take_bytes(input, value)?);
+            let (tail_len, value_len) = (varint::decode(input)?, varint::decode(input)?);
+            let (tail, value) = (varint::take_bytes(input, tail_len)?, varint::take_bytes(input, value_len)?);
             let key = Key::new(prefix, tail);
             if key.len() > KEY_MAX || previous.replace(tail).is_some_and(|previous| previous >= tail) {
                 return None;

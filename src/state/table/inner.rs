@@ -28,6 +28,13 @@ pub(super) enum Node {
     Inner(Arc<Inner>),
 }
 
+impl Default for Node {
+    /// The root of an empty table.
+    fn default() -> Node {
+        Node::Leaf(Leaf::new(page::empty(), FIRST_GENERATION))
+    }
+}
+
 #[derive(Clone)]
 pub(super) enum Children {
     Leaves(Vec<Leaf>),
@@ -39,7 +46,7 @@ pub(super) enum Children {
 pub(super) struct Inner {
     separators: Separators,
     pub children: Children,
-    /// Records in all leaves below this node.
+    /// The number of records in all leaves below this node.
     pub records: u64,
     /// An upper bound on the generations of the leaves below this node. It lets a checkpoint skip clean subtrees.
     pub max_generation: u32,
@@ -60,7 +67,7 @@ struct Separators {
 /// The state of a search between `begin_find` and `finish_find`.
 #[derive(Clone, Copy)]
 pub(super) enum PartialSearch {
-    /// The child is known already.
+    /// The shared prefix alone determines the child.
     Child(usize),
     /// The key's head is among the `HEADS_PER_LINE` heads from `start` on.
     Line { head: u64, start: usize },
@@ -107,7 +114,7 @@ impl Separators {
         };
         let head = key_head(tail);
         // Unlike a binary search, a linear scan fetches all cache lines in parallel.
-        let line = self.sample.iter().map(|&h| usize::from(h < head)).sum::<usize>();
+        let line = self.sample.iter().map(|&other| usize::from(other < head)).sum::<usize>();
         PartialSearch::Line { head, start: line.saturating_sub(1) * HEADS_PER_LINE }
     }
 
@@ -119,11 +126,11 @@ impl Separators {
             PartialSearch::Line { head, start } => (head, start),
         };
         let rest = &self.heads[start..self.heads.len().min(start + HEADS_PER_LINE)];
-        let mut index = start + rest.iter().map(|&h| usize::from(h < head)).sum::<usize>();
+        let mut index = start + rest.iter().map(|&other| usize::from(other < head)).sum::<usize>();
         if self.heads.get(index) != Some(&head) {
             return index;
         }
-        let mut equal_heads = self.heads[index..].partition_point(|&h| h == head);
+        let mut equal_heads = self.heads[index..].partition_point(|&other| other == head);
         while equal_heads > 0 {
             let half = equal_heads / 2;
             if self.get(index + half) <= key {
@@ -153,7 +160,7 @@ impl Separators {
         let (start, end) = (self.start(index), self.ends[index] as usize);
         self.bytes.drain(start..end);
         self.ends.remove(index);
-        self.ends[index..].iter_mut().for_each(|e| *e -= (end - start) as u32);
+        self.ends[index..].iter_mut().for_each(|later_end| *later_end -= (end - start) as u32);
         self.heads.remove(index);
         if self.ends.is_empty() {
             self.prefix_len = 0;
@@ -169,9 +176,7 @@ impl Separators {
     /// Removes and returns the separators from `index` on.
     fn split_off(&mut self, index: usize) -> Separators {
         let mut right = Separators::default();
-        for i in index..self.len() {
-            right.push(self.get(i));
-        }
+        (index..self.len()).for_each(|moved| right.push(self.get(moved)));
         right.rebuild_heads();
         self.bytes.truncate(self.start(index));
         self.ends.truncate(index);
@@ -197,12 +202,9 @@ impl Separators {
         self.prefix_len = 0;
         self.sample.clear();
         let Some(last) = self.len().checked_sub(1) else { return };
-        let is_equal = |(a, b): &(&u8, &u8)| a == b;
-        let prefix_len = self.get(0).iter().zip(self.get(last)).take_while(is_equal).count();
-        self.prefix_len = prefix_len;
+        self.prefix_len = self.get(0).iter().zip(self.get(last)).take_while(|(a, b)| a == b).count();
         for index in 0..=last {
-            let head = key_head(&self.get(index)[prefix_len..]);
-            self.heads.push(head);
+            self.heads.push(key_head(&self.get(index)[self.prefix_len..]));
         }
         self.rebuild_sample();
     }
@@ -216,11 +218,11 @@ impl Children {
         }
     }
 
-    /// Records in the first `upto` children.
-    pub fn records(&self, upto: usize) -> u64 {
+    /// The number of records below the first `child_count` children.
+    pub fn records(&self, child_count: usize) -> u64 {
         match self {
-            Children::Leaves(leaves) => leaves[..upto].iter().map(|leaf| leaf.records() as u64).sum(),
-            Children::Inners(inners) => inners[..upto].iter().map(|inner| inner.records).sum(),
+            Children::Leaves(leaves) => leaves[..child_count].iter().map(|leaf| leaf.records() as u64).sum(),
+            Children::Inners(inners) => inners[..child_count].iter().map(|inner| inner.records).sum(),
         }
     }
 
@@ -299,7 +301,7 @@ impl Inner {
         index
     }
 
-    /// A node without children, for `push`.
+    /// Creates a node without children. Fill it with `push`.
     pub fn with_leaf_capacity(capacity: usize) -> Inner {
         let children = Children::Leaves(Vec::with_capacity(capacity));
         Inner { separators: Separators::default(), children, records: 0, max_generation: FIRST_GENERATION }
@@ -443,11 +445,8 @@ impl Inner {
             match &mut self.children {
                 Children::Leaves(leaves) => {
                     // A merge does not justify reading an evicted sibling.
-                    let (Some(left_page), Some(right_page)) =
-                        (leaves[left].resident_page(), leaves[right].resident_page())
-                    else {
-                        continue;
-                    };
+                    let Some(left_page) = leaves[left].resident_page() else { continue };
+                    let Some(right_page) = leaves[right].resident_page() else { continue };
                     if PageView(left_page).live_bytes() + PageView(right_page).live_bytes() > PAGE_MAX / 2 {
                         continue;
                     }
@@ -477,8 +476,8 @@ impl Inner {
             self.separators.push(right.separators.get(index));
         }
         self.separators.rebuild_heads();
-        (self.records, self.max_generation) =
-            (self.records + right.records, self.max_generation.max(right.max_generation));
+        self.records += right.records;
+        self.max_generation = self.max_generation.max(right.max_generation);
         match (&mut self.children, right.children) {
             (Children::Leaves(leaves), Children::Leaves(right_children)) => leaves.extend(right_children),
             (Children::Inners(inners), Children::Inners(right_children)) => inners.extend(right_children),

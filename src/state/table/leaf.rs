@@ -2,9 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::changes::FIRST_GENERATION;
-use super::page::{self, Page, PageView};
-use crate::checkpoint::{Location, PartId};
+use super::page::{Page, PageView};
+use crate::location::{CorruptionError, Location, PartId};
 
 #[derive(Clone)]
 pub(super) enum Leaf {
@@ -43,6 +42,18 @@ pub struct LeafRequest {
 /// Leaves that a command or query will need, and that are not in memory.
 pub type PrefetchSet = Vec<LeafRequest>;
 
+/// Reads leaves synchronously, for callers that cannot suspend. Any thread may use it.
+pub trait LeafReader: Send + Sync {
+    /// Reads a range of the stream with a blocking call. Returns an empty vector on failure.
+    fn read(&self, offset: u64, len: usize) -> Vec<u8>;
+    /// Blocks until a peer has supplied the bytes of a damaged leaf. Returns `None` on timeout.
+    fn await_repair(&self, _leaf: LeafRequest) -> Option<Vec<u8>> {
+        None
+    }
+    /// Reports a damaged leaf in a table that is already in use. The node must restart.
+    fn on_fatal_damage(&self, error: &CorruptionError);
+}
+
 impl LeafRequest {
     /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the leaf.
     pub fn offset(&self) -> u64 {
@@ -62,10 +73,6 @@ impl Leaf {
         Leaf::Resident(ResidentLeaf { page, generation, first_key_generation: generation, is_used: true.into() })
     }
 
-    pub fn empty() -> Leaf {
-        Leaf::new(page::empty(), FIRST_GENERATION)
-    }
-
     #[inline]
     pub fn resident(&self) -> Option<&ResidentLeaf> {
         match self {
@@ -80,7 +87,7 @@ impl Leaf {
         self.resident().map(|resident| &resident.page)
     }
 
-    /// The approximate size of the page, without a read.
+    /// The approximate size of the page. Does not read an evicted leaf.
     pub fn bytes(&self) -> usize {
         match self {
             Leaf::Resident(resident) => resident.page.len(),
@@ -88,7 +95,7 @@ impl Leaf {
         }
     }
 
-    /// The number of records, without a read.
+    /// The number of records. Does not read an evicted leaf.
     pub fn records(&self) -> usize {
         match self {
             Leaf::Resident(resident) => PageView(&resident.page).count(),

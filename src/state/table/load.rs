@@ -7,12 +7,11 @@ use quorate_base::checksum::hash64;
 use super::image::LeafImage;
 use super::inner::{FANOUT, Inner, Node};
 use super::leaf::{Leaf, LeafRef};
-use super::page::{self, Key, Page};
+use super::page::{self, Key};
 use super::page_pool::PagePool;
 use super::paging::Paging;
-
 use super::{FIRST_GENERATION, STORED_KEY_MAX, Table, record_hash};
-use crate::checkpoint::PartId;
+use crate::location::PartId;
 
 /// The error for a record whose key is too long, or does not sort strictly after the previous key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +22,8 @@ pub struct OutOfOrder {
 
 #[derive(Default)]
 pub struct Builder {
-    pages: Vec<(Vec<u8>, Node)>,
+    /// The completed leaves, each with the separator before it.
+    leaves: Vec<(Vec<u8>, Leaf)>,
     /// Keys and values of the page being filled, back to back, and the end of each key and value.
     bytes: Vec<u8>,
     ends: Vec<(usize, usize)>,
@@ -38,15 +38,6 @@ pub struct Builder {
 impl Builder {
     pub fn new() -> Builder {
         Builder::default()
-    }
-
-    /// Records so far.
-    pub fn len(&self) -> u64 {
-        self.count
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.count == 0
     }
 
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), OutOfOrder> {
@@ -83,18 +74,14 @@ impl Builder {
             return;
         }
         let mut start = 0;
-        let entries: Vec<(Key<'_>, &[u8])> = self
-            .ends
-            .iter()
-            .map(|&(key_end, end)| {
-                let entry = (Key::from_slice(&self.bytes[start..key_end]), &self.bytes[key_end..end]);
-                start = end;
-                entry
-            })
-            .collect();
+        let mut entries = Vec::with_capacity(self.ends.len());
+        for &(key_end, end) in &self.ends {
+            entries.push((Key::from_slice(&self.bytes[start..key_end]), &self.bytes[key_end..end]));
+            start = end;
+        }
         let separator = page::shortest_separator(&Key::from_slice(&self.previous_key), &entries[0].0);
-        let page: Page = page::pack(&entries, &mut self.pool);
-        self.pages.push((separator, Node::Leaf(Leaf::new(page, FIRST_GENERATION))));
+        let page = page::pack(&entries, &mut self.pool);
+        self.leaves.push((separator, Leaf::new(page, FIRST_GENERATION)));
         self.previous_key = self.last_key().to_vec();
         self.bytes.clear();
         self.ends.clear();
@@ -102,16 +89,14 @@ impl Builder {
 
     /// Takes the pages that are full. The finished table lacks them, but has the count and the digest of all records.
     pub(crate) fn take_leaves(&mut self) -> Vec<LeafImage> {
-        let page = |(_, node): (Vec<u8>, Node)| {
-            if let Node::Leaf(Leaf::Resident(leaf)) = node { Some(LeafImage(leaf.page)) } else { None }
-        };
-        self.pages.drain(..).filter_map(page).collect()
+        self.leaves.drain(..).filter_map(|(_, leaf)| leaf.resident_page().cloned().map(LeafImage)).collect()
     }
 
     pub fn finish(mut self) -> Table {
         self.seal();
-        let Builder { pages, count, total_bytes, digest, pool, .. } = self;
-        Table { root: build_root(pages), count, bytes: total_bytes, digest, pool, ..Table::default() }
+        let Builder { leaves, count, total_bytes, digest, pool, .. } = self;
+        let nodes = leaves.into_iter().map(|(separator, leaf)| (separator, Node::Leaf(leaf))).collect();
+        Table { root: build_root(nodes), count, bytes: total_bytes, digest, pool, ..Table::default() }
     }
 }
 
@@ -133,7 +118,7 @@ fn build_root(mut nodes: Vec<(Vec<u8>, Node)>) -> Node {
             nodes.push((separator, Node::Inner(Arc::new(Inner::new(group)))));
         }
     }
-    nodes.pop().map_or_else(|| Node::Leaf(Leaf::empty()), |(_, node)| node)
+    nodes.pop().map(|(_, node)| node).unwrap_or_default()
 }
 
 /// Builds the inner nodes of a table whose leaves are all on disk.
@@ -142,7 +127,7 @@ pub(crate) struct InnerNodeBuilder {
     nodes: Vec<(Vec<u8>, Node)>,
     /// The node being filled, and the separator before it.
     current_node: Option<(Vec<u8>, Inner)>,
-    leaves: u64,
+    leaf_count: u64,
     count: u64,
 }
 
@@ -150,7 +135,7 @@ impl InnerNodeBuilder {
     /// Appends the next leaf. `separator` must be greater than all earlier keys and not greater than the leaf's first key.
     pub fn push(&mut self, separator: &[u8], leaf_ref: LeafRef) {
         let leaf = Leaf::Evicted(leaf_ref);
-        self.leaves += 1;
+        self.leaf_count += 1;
         self.count += leaf.records() as u64;
         let (_, inner) =
             self.current_node.get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
@@ -170,7 +155,7 @@ impl InnerNodeBuilder {
         self.seal();
         let (root, summaries) = (build_root(self.nodes), summaries.map(Box::new));
         let mut table = Table { root, count: self.count, bytes, digest, summaries, ..Table::default() };
-        table.pool.paging = Paging::new(id, None, self.leaves);
+        table.pool.paging = Paging::new(id, None, self.leaf_count);
         table.collapse_root();
         table
     }

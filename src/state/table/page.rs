@@ -141,6 +141,12 @@ fn u32_at(bytes: &[u8], offset: usize) -> usize {
     u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]) as usize
 }
 
+/// Counts `len` more bytes of the heap as dead.
+#[inline]
+fn add_dead_bytes(bytes: &mut [u8], len: usize) {
+    set_u32(bytes, 8, u32_at(bytes, 8) + len);
+}
+
 #[inline]
 fn set_u16(bytes: &mut [u8], offset: usize, value: usize) {
     debug_assert!(value <= usize::from(u16::MAX));
@@ -303,6 +309,8 @@ pub(super) fn empty() -> Page {
 pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put<'_>) -> Split {
     let view = PageView(page);
     match position {
+        // The key exists. Overwrite its value in place if the new value is not longer. Otherwise move the record into the gap,
+        // or repack the page if the gap is too small.
         Ok(index) => {
             let (from, to) = view.value_range(index);
             let old_len = to - from;
@@ -317,8 +325,7 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                 let bytes = Arc::make_mut(page);
                 bytes[from..from + put.value.len()].copy_from_slice(put.value);
                 set_u16(bytes, from - tail - LEN_BYTES, put.value.len());
-                let dead_bytes = u32_at(bytes, 8) + old_len - put.value.len();
-                set_u32(bytes, 8, dead_bytes);
+                add_dead_bytes(bytes, old_len - put.value.len());
                 trim(page, put.pool);
                 return Split::new();
             }
@@ -327,16 +334,14 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                 && view.live_bytes() + put.value.len() <= PAGE_MAX
             {
                 let bytes = Arc::make_mut(page);
-                let key_offset = from - tail;
-                let offset = append(bytes, key_offset..from, put.value);
-                let slot = slot_offset(bytes, index);
-                set_u16(bytes, slot + 4, offset);
-                let dead_bytes = u32_at(bytes, 8) + LEN_BYTES + tail + old_len;
-                set_u32(bytes, 8, dead_bytes);
+                let offset = append(bytes, from - tail..from, put.value);
+                set_u16(bytes, slot_offset(bytes, index) + 4, offset);
+                add_dead_bytes(bytes, LEN_BYTES + tail + old_len);
                 return Split::new();
             }
             rebuild(page, index, true, put)
         }
+        // The key is new. Insert the record into the gap if the key has the page's prefix, and otherwise repack the page.
         Err(index) => {
             if put.key.starts_with(view.prefix()) && view.count() > 0 {
                 let tail = &put.key[view.prefix().len()..];
@@ -370,8 +375,7 @@ pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
     let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
     bytes.copy_within(slot + SLOT_BYTES..end, slot);
     set_u16(bytes, 0, count - 1);
-    let dead_bytes = u32_at(bytes, 8) + size;
-    set_u32(bytes, 8, dead_bytes);
+    add_dead_bytes(bytes, size);
     trim(page, pool);
 }
 
@@ -459,16 +463,14 @@ fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
 fn trim(page: &mut Page, pool: &mut PagePool) {
     let view = PageView(page);
     if page.len() > 512 && view.live_bytes() < page.len() / 2 {
-        let entries: Vec<_> = entries(view).collect();
-        let new_page = pack(&entries, pool);
+        let new_page = pack(&entries(view).collect::<Vec<_>>(), pool);
         pool.recycle(std::mem::replace(page, new_page));
     }
 }
 
 /// The slow path of `put`. Repacks the page with the new record, splitting it if necessary.
 fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -> Split {
-    let view = PageView(page);
-    let mut entries: Vec<_> = entries(view).collect();
+    let mut entries: Vec<_> = entries(PageView(page)).collect();
     let new_entry = (Key::from_slice(put.key), put.value);
     let is_append = !is_replace && index == entries.len();
     if is_replace {
@@ -486,10 +488,9 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
         let right = pack(&entries[index..], put.pool);
         return vec![(shortest_separator(&entries[index - 1].0, &entries[index].0), right)];
     }
-    let first = fitting_count(&entries);
-    let left = pack(&entries[..first], put.pool);
+    let mut start = fitting_count(&entries);
+    let left = pack(&entries[..start], put.pool);
     let mut pages = Split::new();
-    let mut start = first;
     while start < entries.len() {
         let rest = &entries[start..];
         let count = fitting_count(rest);
@@ -500,7 +501,7 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
     pages
 }
 
-/// How many of these records go into the next page of a split.
+/// The number of leading records that go into the next page of a split.
 fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
     let mut count = entries.len();
     if !fits(packed_size(entries), count) {
@@ -531,7 +532,7 @@ fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
     entries.len() - 1
 }
 
-/// Size of a page with these records.
+/// The bytes that a page needs for these records.
 pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return HEADER_BYTES };
     let prefix_len = if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
@@ -562,8 +563,7 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
     scratch.resize(front_len + SLOT_BYTES * entries.len(), 0);
     if is_oversized {
         let value = first.1;
-        let len = if value.len() >= usize::from(LEN_TO_END) { usize::from(LEN_TO_END) } else { value.len() };
-        scratch.extend_from_slice(&(len as u16).to_le_bytes());
+        scratch.extend_from_slice(&u16::try_from(value.len()).unwrap_or(LEN_TO_END).to_le_bytes());
         scratch.extend_from_slice(value);
         set_u32(scratch, 4, LEN_BYTES + value.len());
         debug_assert_eq!(scratch.len(), size);

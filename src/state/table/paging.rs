@@ -10,10 +10,10 @@ use elsa::sync::FrozenMap;
 
 use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Node};
-use super::leaf::{Leaf, LeafRef, LeafRequest, ResidentLeaf};
+use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, ResidentLeaf};
 use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
-use crate::checkpoint::{CorruptionError, LeafReader, Location, PartId};
+use crate::location::{CorruptionError, Location, PartId};
 
 /// The bytes that one turn may read with blocking calls. Each read counts as at least `CACHED_LEAF_BYTES_MIN`.
 const READ_CACHE_BYTES_MAX: usize = 4 << 20;
@@ -71,10 +71,9 @@ impl Paging {
     /// Loads `leaves` into the read cache, coalescing adjacent reads.
     pub fn cache_leaves(&self, leaves: &[LeafRef]) {
         let read_cache = self.read_cache.get_or_init(Box::default);
-        leaves
-            .iter()
-            .zip(self.read(leaves))
-            .for_each(|(leaf_ref, page)| _ = read_cache.insert(leaf_ref.location.offset, page));
+        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves)) {
+            read_cache.insert(leaf_ref.location.offset, page);
+        }
     }
 
     /// Brings the leaf into memory, with a blocking read if it is evicted.
@@ -91,7 +90,7 @@ impl Paging {
     /// Reads `leaves`, blocking. Callers can neither handle an error nor continue without the records, so this waits for the
     /// repair of a damaged leaf. If the repair fails, the process terminates.
     pub fn read(&self, leaves: &[LeafRef]) -> Vec<Page> {
-        let reader = self.reader.as_deref().expect("a table with away leaves can read them");
+        let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
         let repair = |leaf_ref: LeafRef| {
             let bytes = reader.await_repair(LeafRequest { id: self.id, leaf_ref }).unwrap_or_default();
             LeafDecoder::default().decode(leaf_ref, &bytes).unwrap_or_else(|error| {
@@ -225,20 +224,20 @@ impl Table {
             }
         }
         if !victims.is_empty() {
-            let (leaves, mut evicted, mut shared) = (self.leaves_from_mut(key, FIRST_GENERATION), 0, 0);
+            let leaves = self.leaves_from_mut(key, FIRST_GENERATION);
+            let (mut evicted_count, mut shared_bytes) = (0, 0);
             for index in victims {
-                let page = leaves[index].resident_page().map(|page| PageView(page)).filter(|page| page.count() > 0);
-                if let Some(leaf_ref) = page.and_then(|page| lookup(page.key(0))) {
-                    shared += leaves[index]
-                        .resident_page()
-                        .filter(|page| Arc::strong_count(page) > 1)
-                        .map_or(0, |page| page.len());
+                if let Some(page) = leaves[index].resident_page()
+                    && PageView(page).count() > 0
+                    && let Some(leaf_ref) = lookup(PageView(page).key(0))
+                {
+                    shared_bytes += if Arc::strong_count(page) > 1 { page.len() } else { 0 };
                     leaves[index] = Leaf::Evicted(leaf_ref);
-                    evicted += 1;
+                    evicted_count += 1;
                 }
             }
-            self.pool.paging.evicted_count += evicted;
-            self.pool.superseded_bytes += shared as u64;
+            self.pool.paging.evicted_count += evicted_count;
+            self.pool.superseded_bytes += shared_bytes as u64;
         }
         next
     }

@@ -60,8 +60,7 @@ impl Table {
     pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>]) {
         let Node::Inner(root) = &self.root else { return };
         let cache = self.path_cache.get_or_insert_default();
-        (cache.next, cache.end) = (0, keys.len().min(PREFETCH_KEYS_MAX));
-        cache.paths = Default::default();
+        **cache = PathCache { end: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
         let keys = &keys[..cache.end];
         let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
         let nodes = &mut nodes[..keys.len()];
@@ -94,7 +93,9 @@ impl Table {
             let Some(page) = leaf else { continue };
             if let Some((slot, position)) = PageView(page).candidate_slot(key.as_ref()) {
                 prefetch_lines(page.as_ptr().wrapping_add(position), 3);
-                (*tag, path.level, path.slot) = (key_tag(key.as_ref()), 0, Ok(slot));
+                *tag = key_tag(key.as_ref());
+                path.level = 0;
+                path.slot = Ok(slot);
             }
         }
     }

@@ -7,24 +7,46 @@ use quorate_base::Rng;
 use super::*;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
-type Records = std::vec::IntoIter<(Vec<u8>, Vec<u8>)>;
+/// A frozen view, and the records that it has yet to return.
+type View = (FrozenTable, std::collections::btree_map::IntoIter<Vec<u8>, Vec<u8>>);
+
+fn to_owned((key, value): (Key<'_>, &[u8])) -> (Vec<u8>, Vec<u8>) {
+    (key.to_vec(), value.to_vec())
+}
+
+/// Checks the next record of each view. Returns false once all views are exhausted.
+fn advance_views(views: &mut [View]) -> bool {
+    let mut has_more = false;
+    for (frozen, expected) in views {
+        let record = expected.next();
+        assert_eq!(frozen.next().map(to_owned), record);
+        has_more |= record.is_some();
+    }
+    has_more
+}
+
+/// Writes a record to both the table and the model.
+fn put(table: &mut Table, model: &mut Model, key: Vec<u8>, value: Vec<u8>) {
+    assert_eq!(table.put(TableKey::new(&key).unwrap(), &value), model.insert(key, value).is_some());
+}
+
+/// All pages of a table that is fully in memory.
+fn pages(table: &Table) -> Vec<page::Page> {
+    table.images_from(&[], usize::MAX).unwrap().into_iter().map(|image| image.0).collect()
+}
 
 fn assert_matches_model(table: &Table, model: &Model) {
     assert_eq!(table.len(), model.len() as u64);
-    let bytes: usize = model.iter().map(|(k, v)| k.len() + v.len()).sum();
+    let bytes: usize = model.iter().map(|(key, value)| key.len() + value.len()).sum();
     assert_eq!(table.bytes(), bytes as u64);
-    let ascending = table.ascend(Bound::Unbounded).map(|(k, v)| (k.to_vec(), v.to_vec()));
-    assert!(ascending.eq(model.iter().map(|(k, v)| (k.clone(), v.clone()))), "ascending");
-    let descending = table.descend(Bound::Unbounded).map(|(k, v)| (k.to_vec(), v.to_vec()));
-    assert!(descending.eq(model.iter().rev().map(|(k, v)| (k.clone(), v.clone()))), "descending");
+    assert!(table.ascend(Bound::Unbounded).map(to_owned).eq(model.clone()), "ascending");
+    assert!(table.descend(Bound::Unbounded).map(to_owned).eq(model.clone().into_iter().rev()), "descending");
     let mut rebuilt = Table::new();
-    model.iter().for_each(|(k, v)| {
-        rebuilt.put(TableKey::new(k).unwrap(), v);
-    });
+    model.iter().for_each(|(key, value)| _ = rebuilt.put(TableKey::new(key).unwrap(), value));
     assert_eq!(table.digest(), rebuilt.digest(), "digest");
 }
 
-/// Keys of several kinds: dense, with long common prefixes, of very different lengths.
+/// Returns a key of one of several kinds: dense integers, keys with long common prefixes, and keys of very different lengths.
 fn random_key(rng: &mut Rng, key_space: u64) -> Vec<u8> {
     let n = rng.below(key_space);
     match n % 5 {
@@ -82,8 +104,7 @@ fn table_behaves_like_btreemap() {
                     if rng.chance(remove_rate) {
                         assert_eq!(table.remove(&key), model.remove(&key).is_some());
                     } else {
-                        let value = random_value(&mut rng);
-                        assert_eq!(table.put(TableKey::new(&key).unwrap(), &value), model.insert(key, value).is_some());
+                        put(&mut table, &mut model, key, random_value(&mut rng));
                     }
                 }
             }
@@ -94,16 +115,14 @@ fn table_behaves_like_btreemap() {
                 assert_eq!(table.get(&key), model.get(&key).map(Vec::as_slice));
                 let expected_rank = model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
                 assert_eq!(table.rank(&key), expected_rank as u64);
-                let first = table.first_from(&key).map(|(k, v)| (k.to_vec(), v.to_vec()));
-                assert_eq!(first, model.range(key.clone()..).next().map(|(k, v)| (k.clone(), v.clone())));
+                let first = table.first_from(&key).map(to_owned);
+                assert_eq!(first, model.range(key.clone()..).next().map(|(key, value)| (key.clone(), value.clone())));
                 for bound in [Bound::Included(key.as_slice()), Bound::Excluded(key.as_slice())] {
-                    let ascending = table.ascend(bound).take(5).map(|(k, _)| k.to_vec());
-                    assert!(
-                        ascending.eq(model.range::<[u8], _>((bound, Bound::Unbounded)).take(5).map(|(k, _)| k.clone()))
-                    );
-                    let descending = table.descend(bound).take(5).map(|(k, _)| k.to_vec());
-                    let expected = model.range::<[u8], _>((Bound::Unbounded, bound)).rev();
-                    assert!(descending.eq(expected.take(5).map(|(k, _)| k.clone())));
+                    let expected =
+                        model.range::<[u8], _>((bound, Bound::Unbounded)).take(5).map(|(key, _)| key.clone());
+                    assert!(table.ascend(bound).take(5).map(|(key, _)| key.to_vec()).eq(expected));
+                    let expected = model.range::<[u8], _>((Bound::Unbounded, bound)).rev().map(|(key, _)| key.clone());
+                    assert!(table.descend(bound).take(5).map(|(key, _)| key.to_vec()).eq(expected.take(5)));
                 }
             }
         }
@@ -119,33 +138,22 @@ fn a_frozen_view_ignores_later_writes() {
     for seed in 0..8 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());
-        let mut views: Vec<(FrozenTable, Records)> = Vec::new();
+        let mut views: Vec<View> = Vec::new();
         for step in 0..20_000 {
             let key = random_key(&mut rng, 3_000);
             if rng.chance(0.3) {
                 assert_eq!(table.remove(&key), model.remove(&key).is_some());
             } else {
-                let value = random_value(&mut rng);
-                table.put(TableKey::new(&key).unwrap(), &value);
-                model.insert(key, value);
+                put(&mut table, &mut model, key, random_value(&mut rng));
             }
             if step % 4_000 == 3_000 {
                 let frozen = table.freeze();
-                assert_eq!((frozen.len(), frozen.digest()), (table.len(), table.digest()));
-                views.push((frozen, model.clone().into_iter().collect::<Vec<_>>().into_iter()));
+                assert_eq!((frozen.count, frozen.digest), (table.len(), table.digest()));
+                views.push((frozen, model.clone().into_iter()));
             }
-            for (frozen, expected) in &mut views {
-                let next = frozen.next().map(|(k, v)| (k.to_vec(), v.to_vec()));
-                assert_eq!(next, expected.next());
-            }
+            advance_views(&mut views);
         }
-        for (frozen, expected) in &mut views {
-            for record in expected {
-                let (k, v) = frozen.next().expect("the view ended early");
-                assert!(k == *record.0 && v == record.1);
-            }
-            assert!(frozen.next().is_none());
-        }
+        while advance_views(&mut views) {}
         drop(views);
         assert_matches_model(&table, &model);
     }
@@ -156,7 +164,7 @@ fn put_with_behaves_like_put() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());
-        let mut views: Vec<(FrozenTable, Records)> = Vec::new();
+        let mut views: Vec<View> = Vec::new();
         let key_space = *rng.pick(&[3, 50, 4_000]);
         let mut record = Vec::new();
         for step in 0..12_000u64 {
@@ -176,19 +184,11 @@ fn put_with_behaves_like_put() {
                 assert!(table.remove(&key) && model.remove(&key).is_some());
             }
             if step % 3_000 == 2_000 {
-                views.push((table.freeze(), model.clone().into_iter().collect::<Vec<_>>().into_iter()));
+                views.push((table.freeze(), model.clone().into_iter()));
             }
-            for (frozen, expected) in &mut views {
-                assert_eq!(frozen.next().map(|(k, v)| (k.to_vec(), v.to_vec())), expected.next());
-            }
+            advance_views(&mut views);
         }
-        for (frozen, expected) in &mut views {
-            for (key, value) in expected {
-                let (k, v) = frozen.next().expect("the view ended early");
-                assert!(k == *key.as_slice() && v == value);
-            }
-            assert!(frozen.next().is_none());
-        }
+        while advance_views(&mut views) {}
         drop(views);
         assert_matches_model(&table, &model);
     }
@@ -200,17 +200,7 @@ fn a_page_is_released_once_it_is_read() {
     for n in 0..10_000u64 {
         table.put(&n.to_be_bytes(), &[1; 100]);
     }
-    let first = |table: &Table| match &table.root {
-        Node::Inner(inner) => match &inner.children {
-            Children::Leaves(pages) => Arc::downgrade(pages[0].resident_page().unwrap()),
-            Children::Inners(inners) => match &inners[0].children {
-                Children::Leaves(pages) => Arc::downgrade(pages[0].resident_page().unwrap()),
-                Children::Inners(_) => panic!("higher than expected"),
-            },
-        },
-        Node::Leaf(_) => panic!("lower than expected"),
-    };
-    let old = first(&table);
+    let old = Arc::downgrade(&pages(&table)[0]);
     let mut frozen = table.freeze();
     table.put(&1u64.to_be_bytes(), &[2; 100]);
     assert!(old.upgrade().is_some(), "the view holds what the table replaced");
@@ -226,20 +216,8 @@ fn ascending_keys_fill_their_pages() {
     for n in 0..100_000u64 {
         table.put(&n.to_be_bytes(), &[7; 40]);
     }
-    let Node::Inner(root) = &table.root else { panic!("one page") };
-    let (mut pages, mut bytes) = (0, 0);
-    let mut count_pages = |inner: &Inner| match &inner.children {
-        Children::Leaves(leaves) => leaves.iter().for_each(|page| {
-            pages += 1;
-            bytes += page.resident_page().unwrap().len();
-        }),
-        Children::Inners(_) => panic!("higher than expected"),
-    };
-    match &root.children {
-        Children::Inners(inners) => inners.iter().for_each(|inner| count_pages(inner)),
-        Children::Leaves(_) => count_pages(root),
-    }
-    assert!(bytes < 100_000 * 60, "{bytes} bytes in {pages} pages");
+    let bytes: usize = pages(&table).iter().map(|page| page.len()).sum();
+    assert!(bytes < 100_000 * 60, "the pages take {bytes} bytes");
 }
 
 #[test]
@@ -248,9 +226,7 @@ fn sorted_records_load_into_the_same_table() {
     for size in [0, 1, 2, 100, 30_000] {
         let (mut table, mut model) = (Table::new(), Model::new());
         for _ in 0..size {
-            let (key, value) = (random_key(&mut rng, 100_000), random_value(&mut rng));
-            table.put(TableKey::new(&key).unwrap(), &value);
-            model.insert(key, value);
+            put(&mut table, &mut model, random_key(&mut rng, 100_000), random_value(&mut rng));
         }
         let mut builder = Builder::new();
         for (key, value) in &model {
@@ -260,9 +236,7 @@ fn sorted_records_load_into_the_same_table() {
         assert_eq!(loaded.digest(), table.digest());
         assert_matches_model(&loaded, &model);
         for _ in 0..2_000 {
-            let (key, value) = (random_key(&mut rng, 100_000), random_value(&mut rng));
-            loaded.put(TableKey::new(&key).unwrap(), &value);
-            model.insert(key, value);
+            put(&mut loaded, &mut model, random_key(&mut rng, 100_000), random_value(&mut rng));
         }
         assert_matches_model(&loaded, &model);
     }

@@ -66,7 +66,7 @@ impl Connections {
         self.store_input(conn, input, needed_bytes, input_block.unwrap_or(InputBlock::Unblocked), net);
     }
 
-    /// Passes `bytes` to the session and returns how much it consumed. Returns `None` if the connection is closing or gone.
+    /// Passes `bytes` to the session and returns how much it consumed. Returns `None` if the connection is closing or closed.
     fn offer_to_session(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Consumed> {
         let consumed = self.with_session(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
         let connection = find(&mut self.slots, conn)?;
@@ -75,17 +75,12 @@ impl Connections {
     }
 
     /// Returns the reason why the remaining input must stay buffered, if any.
-    fn block_reason(&mut self, conn: ConnId, stop: StopReason) -> Option<InputBlock> {
-        let connection = find(&mut self.slots, conn)?;
+    fn block_reason(&self, conn: ConnId, stop: StopReason) -> Option<InputBlock> {
+        let has_excess_output = self.get(conn)?.unsent_bytes() > self.limits.output_high_water_bytes;
         match stop {
             StopReason::SessionBusy => Some(InputBlock::Session),
             StopReason::NoPermits => Some(InputBlock::Permits),
-            StopReason::NeedBytes(_)
-                if connection.link.unsent_bytes() + connection.sending_bytes > self.limits.output_high_water_bytes =>
-            {
-                Some(InputBlock::Output)
-            }
-            StopReason::NeedBytes(_) => None,
+            StopReason::NeedBytes(_) => has_excess_output.then_some(InputBlock::Output),
         }
     }
 
@@ -119,9 +114,9 @@ impl Connections {
 
     fn set_paused(&mut self, conn: ConnId, paused: bool, net: &mut impl Net) {
         if let Some(connection) = find(&mut self.slots, conn)
-            && connection.paused != paused
+            && connection.is_paused != paused
         {
-            connection.paused = paused;
+            connection.is_paused = paused;
             net.throttle(conn, paused);
         }
     }
@@ -177,11 +172,7 @@ fn append_input(input: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests
 
 /// Returns the bytes that the first frame needs. The result must exceed `available`, or the session would be called forever.
 fn needed_frame_len(stop: StopReason, available: usize) -> usize {
-    match stop {
-        StopReason::NeedBytes(needed_bytes) => {
-            assert!(needed_bytes > available, "a session waits for {needed_bytes} bytes and has {available}");
-            needed_bytes
-        }
-        StopReason::NoPermits | StopReason::SessionBusy => unreachable!("such input is held"),
-    }
+    let StopReason::NeedBytes(needed_bytes) = stop else { unreachable!("the caller handles blocked input") };
+    assert!(needed_bytes > available, "a session waits for {needed_bytes} bytes and has {available}");
+    needed_bytes
 }

@@ -56,17 +56,16 @@ impl Connections {
         if end < self.slots.len() {
             return true;
         }
-        let Listing { top, count_by_door: counts, .. } = std::mem::take(&mut self.listing);
+        let Listing { top, count_by_door, .. } = std::mem::take(&mut self.listing);
         let rows = top.into_rows().filter_map(|(_, (conn, request_rate))| self.row(doors, conn, request_rate));
-        self.admin_handle.publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door: counts });
+        self.admin_handle.publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door });
         self.listing = Listing { completed_request: request_id, completed_at: self.now, ..Listing::default() };
         false
     }
 
-    /// Builds the list entry for a connection. Returns `None` if the connection or its session is gone.
+    /// Builds the list entry for a connection. Returns `None` if the connection or its session has ended.
     fn row(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
-        let connection = self.slots.get(conn.slot as usize)?.as_ref()?;
-        let connection = Some(connection).filter(|connection| connection.generation == conn.generation)?;
+        let connection = self.get(conn)?;
         let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
         let (door, remote_addr) =
             (NAMES[usize::from(connection.door_index)], (connection.remote_ip, connection.remote_port));

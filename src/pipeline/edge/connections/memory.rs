@@ -82,12 +82,8 @@ impl Connections {
             && let Some((bytes, conn)) = connections.pop()
         {
             self.counters.disconnects_memory.add(1);
-            self.disconnect(
-                doors,
-                conn,
-                "clients have used up their part of --memory, and this one holds the most",
-                net,
-            );
+            let reason = "clients have used up their part of --memory, and this one holds the most";
+            self.disconnect(doors, conn, reason, net);
             clients.push((address_bytes - bytes, connections));
         }
     }
@@ -115,11 +111,11 @@ impl Connections {
             let conn = ConnId { slot, generation: connection.generation };
             by_address.entry(connection.remote_ip.to_canonical()).or_default().push((connection.usage.total(), conn));
         }
-        by_address.values_mut().for_each(|connections| connections.sort_unstable());
-        by_address
-            .into_values()
-            .map(|connections| (connections.iter().map(|(bytes, _)| bytes).sum(), connections))
-            .collect()
+        let with_total = |mut connections: Vec<(usize, ConnId)>| {
+            connections.sort_unstable();
+            (connections.iter().map(|(bytes, _)| bytes).sum(), connections)
+        };
+        by_address.into_values().map(with_total).collect()
     }
 
     pub(in crate::edge) fn end_read(&mut self, conn: ConnId, tag: u64, query_bytes: usize, reply_bytes: usize) {
@@ -139,7 +135,7 @@ impl Connections {
         }
         self.memory.next_scan_at = self.now.plus(ABANDON_SCAN_INTERVAL);
         for (read, conn) in self.pending.pending_reads() {
-            self.memory.abandoned.set(read, conn.slot != INTERNAL_SLOT && !self.contains(conn));
+            self.memory.abandoned.set(read, conn.slot != INTERNAL_SLOT && self.get(conn).is_none());
         }
     }
 }

@@ -73,9 +73,9 @@ fn log_read_ahead_is_bounded() {
                 order.replica.on_fetched(Nanos(1), APPLY_REQUEST_ID, batches);
             }
             None => {
-                assert!(order.apply_feed.at_limit || delivered.len() == log.len());
-                (order.apply_feed.applied, stall_count) =
-                    (*delivered.last().expect("it was given some"), stall_count + 1);
+                assert!(order.apply_feed.is_at_limit || delivered.len() == log.len());
+                order.apply_feed.on_applied(*delivered.last().unwrap());
+                stall_count += 1;
             }
         }
     }

@@ -10,7 +10,7 @@ use quorate_base::Nanos;
 const RATE_FREQUENT: u64 = 16 << 20;
 const RATE_RARE: u64 = 128 << 20;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pacer {
     started_at: Nanos,
     /// The expected size of the checkpoint.
@@ -32,15 +32,8 @@ impl Pacer {
         log_used_at_start: u64,
         log_free_bytes: u64,
     ) -> Pacer {
-        Pacer {
-            started_at: now,
-            total_bytes: total_bytes.max(1),
-            written_bytes: 0,
-            allowance,
-            appended_bytes: 0,
-            log_used_at_start,
-            log_free_bytes,
-        }
+        let total_bytes = total_bytes.max(1);
+        Pacer { started_at: now, total_bytes, allowance, log_used_at_start, log_free_bytes, ..Pacer::default() }
     }
 
     /// Returns (size, used bytes) for each budget.
@@ -103,12 +96,10 @@ mod tests {
 
     #[test]
     fn a_checkpoint_follows_a_moderate_load_and_slows_down_a_heavy_one() {
-        assert_eq!(run(0).0 / 100, 79, "idle: at the least rate");
+        assert_eq!(run(0).0 / 100, 79, "an idle node writes at the minimum rate");
         let (ms, log_mib, longest_stall_ms) = run(24 << 10);
-        assert!(
-            (1600..1700).contains(&ms) && log_mib == 38 && longest_stall_ms == 1,
-            "{ms} {log_mib} {longest_stall_ms}"
-        );
+        assert!((1600..1700).contains(&ms), "{ms} ms");
+        assert_eq!((log_mib, longest_stall_ms), (38, 1));
         let (ms, log_mib, longest_stall_ms) = run(MIB / 2);
         assert!(ms == 512 && log_mib == 56 && longest_stall_ms <= 6, "{ms} {log_mib} {longest_stall_ms}");
     }

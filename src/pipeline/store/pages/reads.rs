@@ -60,7 +60,8 @@ impl Scrubber {
         }
         let extent =
             *extents.get(extents.partition_point(|extent| extent.number < *next_number)).unwrap_or(&extents[0]);
-        (*next_number, *due_at) = (extent.number + 1, next_due_at);
+        *next_number = extent.number + 1;
+        *due_at = next_due_at;
         Ok(extent)
     }
 }
@@ -88,7 +89,7 @@ impl Store {
 
     /// Responds once all parts are read. An empty response means that a read failed. The apply stage verifies the checksums.
     pub(super) fn on_part_read(&mut self, request_id: u64, part: usize, block: Option<Block>) {
-        let read = self.pages.reads.get_mut(&request_id).expect("a gather stays until its reads have completed");
+        let read = self.pages.reads.get_mut(&request_id).expect("a read stays until all its parts complete");
         read.in_flight -= 1;
         read.parts[part].1 = block;
         if read.in_flight == 0 {

@@ -5,14 +5,8 @@ use super::*;
 /// When the disk falls behind, queued batches are submitted together, and a promise does not wait for any of them.
 #[test]
 fn batches_queued_for_a_slow_disk_are_written_together() {
-    let params = Params {
-        header_slots: 100,
-        segment_bytes: 1 << 20,
-        window_batches: 64,
-        window_bytes: 1 << 20,
-        ..Params::tiny()
-    };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let params = Params { header_slots: 100, segment_bytes: 1 << 20, ..Params::tiny() };
+    let mut harness = Harness::format(Params { window_batches: 64, window_bytes: 1 << 20, ..params });
     let append = |harness: &mut Harness, count| {
         for _ in 0..count {
             harness.append(1, 100);
@@ -25,12 +19,9 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
     assert_eq!(harness.disk.in_flight.len(), in_flight);
     harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(2), ..harness.hard_state.clone() }));
     harness.turn();
-    let superblock_writes = |harness: &Harness| {
-        let is_superblock_write =
-            |request: &&(u64, DiskRequest)| matches!(request.1, DiskRequest::Write { file: File::Superblock, .. });
-        harness.disk.in_flight.iter().filter(is_superblock_write).count()
-    };
-    assert_eq!(superblock_writes(&harness), 1);
+    let is_superblock_write =
+        |request: &DiskRequest| matches!(request, DiskRequest::Write { file: File::Superblock, .. });
+    assert_eq!(harness.disk.in_flight.iter().filter(|(_, request)| is_superblock_write(request)).count(), 1);
     while harness.durable == Index(0) {
         harness.complete(0);
     }
@@ -43,9 +34,8 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
 #[test]
 fn a_partly_written_batch_does_not_wake_the_store() {
     let params = Params { segments: 3, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    harness.append(1, 100);
-    harness.settle();
+    let mut harness = Harness::format(params);
+    harness.append_durably(1, 100);
     harness.append(1, 100);
     assert!(harness.store.has_work());
     harness.turn();

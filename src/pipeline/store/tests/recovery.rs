@@ -4,13 +4,11 @@
 mod damage;
 
 use damage::corrupt_page;
-use quorate_base::ports::File;
-use quorate_base::{Chain, Epoch, Index, PAGE, Rng};
-use quorate_journal::message::{Base, HardState, StoreIn, StoreOut};
-use quorate_journal::test_disk::{CrashModel, TestDisk};
-use quorate_journal::{Batch, ExpectedOwner, Log, OpenError, Params, SlotState, examine, open};
+use quorate_base::{BootCount, Build, ClusterId, Incarnation, MemberId, NodeId, PAGE, Rng};
+use quorate_journal::test_disk::CrashModel;
+use quorate_journal::{OpenError, SlotState, examine, format, open};
 
-use crate::store::harness::{Harness, new_disk};
+use super::*;
 
 /// Small segments of three batches each, so that a test can flip every byte in turn.
 fn smallest_params() -> Params {
@@ -20,7 +18,7 @@ fn smallest_params() -> Params {
 /// Creates a log of `count` acknowledged batches, with a durable watermark that covers them all.
 fn durable_log(voters: u8, params: &Params, count: usize, bytes: usize) -> (TestDisk, Vec<Batch>) {
     let mut harness = Harness::new(new_disk(voters, params), params);
-    let batches = (0..count).map(|_| harness.append(1, bytes)).collect();
+    let batches = harness.append_many(count, bytes);
     harness.settle();
     assert_eq!(harness.durable, Index(count as u64));
     (harness.disk, batches)
@@ -29,10 +27,8 @@ fn durable_log(voters: u8, params: &Params, count: usize, bytes: usize) -> (Test
 /// Asserts that each acknowledged batch is either intact or an unknown slot, and never absent or replaced. Returns the number of
 /// unknown slots.
 fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], context: &str) -> usize {
-    let recovered = match examine(disk, params, ExpectedOwner::default()) {
-        Ok(recovered) => recovered,
-        Err(error) => panic!("{context}: {error}"),
-    };
+    let recovered =
+        examine(disk, params, ExpectedOwner::default()).unwrap_or_else(|error| panic!("{context}: {error}"));
     let mut unknown_count = 0;
     for batch in acked.iter().filter(|batch| batch.index() >= recovered.log.first_index()) {
         let slot = recovered.log.slot(batch.index()).unwrap_or_else(|| panic!("{context}: {} denied", batch.index()));
@@ -48,25 +44,14 @@ fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], 
 #[test]
 fn a_log_is_read_once_forwards_or_backwards() {
     let params = Params { segment_bytes: 2048 * PAGE as u64, header_slots: 900, window_batches: 8, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let mut batches = Vec::new();
-    for _ in 0..800 {
-        batches.push(harness.append(1, 100));
-        harness.settle();
-    }
-    let header = batches[790].header();
-    let base = Base::from_header(header);
-    harness.tx.send(StoreIn::SaveHardState(HardState { base, commit: header.index, ..harness.hard_state.clone() }));
-    harness.settle();
+    let mut harness = Harness::format(params);
+    let batches = harness.append_durably(800, 100);
+    harness.execute(save_base(&harness, &batches[790]));
     harness.disk.bytes_read = 0;
-    let recovered = examine(&mut harness.disk, &params, ExpectedOwner::default()).expect("it is whole");
-    assert_eq!(recovered.report.present_slots, 799, "the first says where the rest continue");
-    let log_bytes = 1700 * PAGE as u64;
-    assert!(
-        (log_bytes..4 * log_bytes).contains(&harness.disk.bytes_read),
-        "{} bytes read of a log of {log_bytes}",
-        harness.disk.bytes_read
-    );
+    let recovered = examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
+    assert_eq!(recovered.report.present_slots, 799, "the first batch becomes the start of the log");
+    let (log_bytes, bytes_read) = (1700 * PAGE as u64, harness.disk.bytes_read);
+    assert!((log_bytes..4 * log_bytes).contains(&bytes_read), "{bytes_read} bytes read of a log of {log_bytes}");
 }
 
 /// Regression: with gigabytes of log in large batches, startup read every frame slot of each segment, although only one in twenty
@@ -74,22 +59,15 @@ fn a_log_is_read_once_forwards_or_backwards() {
 #[test]
 fn startup_reads_only_existing_frames() {
     let params = Params { segment_bytes: 2600 * PAGE as u64, header_slots: 2050, window_batches: 16, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    for _ in 0..200 {
-        harness.append(1, 40_000);
-        harness.settle();
-    }
+    let mut harness = Harness::format(params);
+    harness.append_durably(200, 40_000);
     let files = harness.store.log().segments.len() as u64;
     harness.disk.bytes_read = 0;
-    let (reopened, report) = Harness::open(harness.disk, &params);
+    let (reopened, report) = harness.reopen();
     assert_eq!((files, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
     // The limit allows for the whole frame area of the newest segment, which recovery reads completely.
-    let frame_area_bytes = params.header_slots as u64 * PAGE as u64;
-    assert!(
-        reopened.disk.bytes_read < 2 * frame_area_bytes + files * (1 << 20),
-        "{} bytes read",
-        reopened.disk.bytes_read
-    );
+    let (frame_area_bytes, bytes_read) = (params.header_slots as u64 * PAGE as u64, reopened.disk.bytes_read);
+    assert!(bytes_read < 2 * frame_area_bytes + files * (1 << 20), "{bytes_read} bytes read");
 }
 
 /// Loses more adjacent frames than the gap at which recovery stops reading a segment. Recovery still finds the later batches,
@@ -97,24 +75,18 @@ fn startup_reads_only_existing_frames() {
 #[test]
 fn a_long_gap_between_frames_does_not_end_the_log() {
     let params = Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    for _ in 0..150 {
-        harness.append(1, 300);
-        harness.settle();
-    }
+    let mut harness = Harness::format(params);
+    harness.append_durably(150, 300);
     for file in 0..3 {
         let mut disk = harness.disk.clone();
         disk.files.get_mut(&File::Segment(file)).unwrap()[12 * PAGE..32 * PAGE].fill(0);
         let (reopened, report) = Harness::open(disk, &params);
-        assert_eq!(
-            (report.present_slots, report.unknown_slots.len(), reopened.store.log().last_index()),
-            (150, 0, Index(150))
-        );
-        assert_eq!(report.frames_repaired, 20);
+        assert_eq!((report.present_slots, report.unknown_slots.len(), report.frames_repaired), (150, 0, 20));
+        assert_eq!(reopened.store.log().last_index(), Index(150));
     }
 }
 
-/// A random run with crashes; tracks what must survive.
+/// A random workload with crashes, and a model of the data that must survive them.
 struct World {
     params: Params,
     rng: Rng,
@@ -135,14 +107,24 @@ impl World {
         &self.log[(index.0 - self.start.index.0 - 1) as usize]
     }
 
-    fn truncate_model(&mut self, after: Index) {
+    /// Truncates the model, and makes the harness continue from its new end.
+    fn truncate_model(&mut self, harness: &mut Harness, after: Index) {
         self.log.truncate((after.0 - self.start.index.0) as usize);
         self.acked = self.acked.min(after);
+        harness.continue_after(after, self.log.last().map_or(self.start.chain, Batch::chain));
     }
 
-    fn base_at(&self, index: Index) -> Base {
-        let header = self.batch_at(index).header();
-        Base { index, epoch: header.epoch, chain: header.chain, ticks: header.ticks }
+    /// Truncates the store's log in a new epoch and, like the order stage, waits for the response.
+    fn truncate_store(&mut self, harness: &mut Harness, after: Index) {
+        self.epoch += 1;
+        harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after });
+        self.run_until(harness, |out| matches!(out, StoreOut::Truncated { .. }));
+    }
+
+    /// Completes a random disk operation.
+    fn complete_any(&mut self, harness: &mut Harness) {
+        assert!(!harness.disk.in_flight.is_empty(), "the store has not responded, and nothing is in flight");
+        harness.complete(self.rng.below(harness.disk.in_flight.len() as u64) as usize);
     }
 
     fn run_random_steps(&mut self, harness: &mut Harness, turns: u64) {
@@ -162,30 +144,18 @@ impl World {
                 10 if self.rng.chance(0.3) => self.truncate(harness),
                 11 if self.rng.chance(0.3) => self.recycle(harness),
                 12 if self.rng.chance(0.1) => self.restart(harness),
-                _ if !harness.disk.in_flight.is_empty() => {
-                    let index = self.rng.below(harness.disk.in_flight.len() as u64) as usize;
-                    harness.complete(index);
-                }
+                _ if !harness.disk.in_flight.is_empty() => self.complete_any(harness),
                 _ => harness.turn(),
             }
             self.acked = harness.durable;
         }
     }
 
-    /// Truncates above the commit index and, like the order stage, waits for the response.
+    /// Truncates the log at a random index that is not below the commit index.
     fn truncate(&mut self, harness: &mut Harness) {
-        let low = self.hard_state.commit.max(self.start.index);
-        let after = Index(self.rng.between(low.0, self.last().0));
-        self.epoch += 1;
-        harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after });
-        let is_done = |harness: &Harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { .. }));
-        self.run_until(harness, is_done);
-        self.truncate_model(after);
-        harness.next_index = after.next();
-        harness.chain = match after == self.start.index {
-            true => self.start.chain,
-            false => self.batch_at(after).chain(),
-        };
+        let after = Index(self.rng.between(self.hard_state.commit.max(self.start.index).0, self.last().0));
+        self.truncate_store(harness, after);
+        self.truncate_model(harness, after);
         harness.durable = harness.durable.min(after);
     }
 
@@ -197,11 +167,11 @@ impl World {
         if index < self.hard_state.base.index {
             return;
         }
-        self.hard_state.base = self.base_at(index);
+        self.hard_state.base = Base::from_header(self.batch_at(index).header());
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.hard_state.boot = harness.hard_state.boot;
         harness.tx.send(StoreIn::SaveHardState(self.hard_state.clone()));
-        self.run_until(harness, |harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::HardStateSaved(_))));
+        self.run_until(harness, |out| matches!(out, StoreOut::HardStateSaved(_)));
         harness.tx.send(StoreIn::Recycle { below: index.next() });
     }
 
@@ -210,26 +180,22 @@ impl World {
         let index = Index(self.last().0 + self.rng.below(10));
         let base =
             Base { index, epoch: Epoch(self.epoch), chain: Chain(u128::from(self.rng.next_u64())), ..Base::default() };
-        harness.tx.send(StoreIn::ResetLog {
-            epoch: base.epoch,
-            base,
-            config: quorate_base::Membership::with_voters(3),
-            config_index: Index(1),
-        });
-        self.run_until(harness, |harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::LogReset { .. })));
+        let config = Membership::with_voters(3);
+        harness.tx.send(StoreIn::ResetLog { epoch: base.epoch, base, config, config_index: Index(1) });
+        self.run_until(harness, |out| matches!(out, StoreOut::LogReset { .. }));
         self.log.clear();
-        (self.start, self.acked) = (base, index);
-        (self.hard_state.base, self.hard_state.commit, self.hard_state.last_epoch) = (base, index, base.epoch);
-        (harness.next_index, harness.chain, harness.durable) = (index.next(), base.chain, index);
+        self.start = base;
+        self.acked = index;
+        self.hard_state = HardState { base, commit: index, last_epoch: base.epoch, ..self.hard_state.clone() };
+        harness.continue_after(index, base.chain);
+        harness.durable = index;
     }
 
-    fn run_until(&mut self, harness: &mut Harness, is_done: impl Fn(&Harness) -> bool) {
+    fn run_until(&mut self, harness: &mut Harness, is_response: impl Fn(&StoreOut) -> bool) {
         harness.outputs.clear();
         harness.turn();
-        while !is_done(harness) {
-            assert!(!harness.disk.in_flight.is_empty(), "nothing is in flight and no answer came");
-            let index = self.rng.below(harness.disk.in_flight.len() as u64) as usize;
-            harness.complete(index);
+        while !harness.has_output(&is_response) {
+            self.complete_any(harness);
         }
         // Acknowledgements may have arrived before the awaited response.
         self.acked = self.acked.max(harness.durable.min(self.last()));
@@ -253,27 +219,18 @@ impl World {
         }
         assert!(log.last_index() <= self.last(), "seed {seed}: more than was ever appended");
         if let Some(index) = corrupted.filter(|index| harness.find_damage().contains(index)) {
-            harness.tx.send(StoreIn::Repair { batch: self.batch_at(index).clone() });
-            harness.settle();
+            harness.execute(StoreIn::Repair { batch: self.batch_at(index).clone() });
         }
         // Truncate the unacknowledged tail from the first unknown slot, as if other members had proved that slot absent.
         let log = harness.store.log();
         let last_intact = log.first_unknown().map_or(log.last_index(), Index::prev);
         let last = log.last_index();
-        self.truncate_model(last_intact);
-        (harness.next_index, harness.chain) = (
-            last_intact.next(),
-            if last_intact == self.start.index { self.start.chain } else { self.batch_at(last_intact).chain() },
-        );
+        self.truncate_model(&mut harness, last_intact);
         harness.durable = last_intact;
         self.acked = last_intact;
         self.hard_state = harness.hard_state.clone();
         if last_intact < last {
-            self.epoch += 1;
-            harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after: last_intact });
-            self.run_until(&mut harness, |harness| {
-                harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { .. }))
-            });
+            self.truncate_store(&mut harness, last_intact);
         }
         harness
     }
@@ -283,38 +240,17 @@ impl World {
 /// absent.
 #[test]
 fn acknowledged_batches_survive_power_loss() {
-    let coverage = run_power_loss(0..400);
-    let Coverage { truncations, torn_slots, wraps, repairs } = coverage;
-    assert!(truncations > 50 && torn_slots > 50 && wraps > 20 && repairs > 50, "the test tests: {coverage:?}");
-}
-
-#[derive(Debug, Default)]
-struct Coverage {
-    truncations: usize,
-    torn_slots: usize,
-    wraps: usize,
-    repairs: usize,
-}
-
-fn run_power_loss(seeds: std::ops::Range<u64>) -> Coverage {
-    let mut coverage = Coverage::default();
-    for seed in seeds {
+    let (mut truncations, mut torn_slots, mut wraps, mut repairs) = (0, 0, 0, 0);
+    for seed in 0..400 {
         let params = Params::tiny();
-        let mut world = World {
-            params,
-            rng: Rng::new(seed),
-            log: Vec::new(),
-            start: Base::default(),
-            acked: Index(0),
-            hard_state: HardState::default(),
-            epoch: 1,
-        };
-        let mut harness = Harness::new(new_disk(3, &params), &params);
-        world.hard_state = harness.hard_state.clone();
+        let mut harness = Harness::format(params);
+        let (rng, hard_state) = (Rng::new(seed), harness.hard_state.clone());
+        let mut world =
+            World { params, rng, log: Vec::new(), start: Base::default(), acked: Index(0), hard_state, epoch: 1 };
         for _ in 0..6 {
             let turns = world.rng.between(1, 120);
             world.run_random_steps(&mut harness, turns);
-            let crash_mode = CrashModel {
+            let crash_model = CrashModel {
                 loss_probability: world.rng.next_f64() / 2.0,
                 tear_probability: world.rng.next_f64() / 2.0,
             };
@@ -324,7 +260,8 @@ fn run_power_loss(seeds: std::ops::Range<u64>) -> Coverage {
                 _ => None,
             });
             let acked_entry = harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
-            let mut disk = harness.crash(&mut rng, crash_mode);
+            let mut disk = harness.disk;
+            disk.crash(&mut rng, crash_model);
             let mut corrupted = None;
             if let Some(location) = acked_entry.filter(|_| rng.chance(0.3)) {
                 // Damage either the batch's body or its frame, but not both.
@@ -335,15 +272,17 @@ fn run_power_loss(seeds: std::ops::Range<u64>) -> Coverage {
             }
             let recovered = examine(&mut disk, &params, ExpectedOwner::default()).unwrap();
             assert!(recovered.superblock.hard_state.promised >= promised.unwrap_or_default(), "seed {seed}");
-            coverage.truncations += usize::from(recovered.report.truncation.is_some());
-            coverage.torn_slots += recovered.report.unknown_slots.len();
-            coverage.wraps += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
-            coverage.repairs += usize::from(corrupted.is_some());
+            truncations += usize::from(recovered.report.truncation.is_some());
+            torn_slots += recovered.report.unknown_slots.len();
+            wraps += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
+            repairs += usize::from(corrupted.is_some());
             recovery_survives_its_own_crashes(&disk, &params, seed);
             harness = world.reopen(disk, corrupted, seed);
         }
     }
-    coverage
+    // The runs must have covered each kind of event often enough.
+    assert!(truncations > 50 && torn_slots > 50, "{truncations} truncations, {torn_slots} torn slots");
+    assert!(wraps > 20 && repairs > 50, "{wraps} wraps, {repairs} repairs");
 }
 
 /// Checks that recovery reaches the same result if it is interrupted at any of its writes and repeated. Regression (seed 74): a
@@ -374,10 +313,10 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
 #[test]
 fn truncated_batches_do_not_reappear() {
     let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let batches: Vec<Batch> = (0..4).map(|_| harness.append(1, 300)).collect();
+    let mut harness = Harness::format(params);
+    let batches = harness.append_many(4, 300);
     harness.tx.send(StoreIn::Truncate { epoch: Epoch(2), after: Index(2) });
-    (harness.next_index, harness.chain) = (Index(3), batches[1].chain());
+    harness.continue_after(Index(2), batches[1].chain());
     let new_batch = harness.append(2, 300);
     harness.settle();
     let mut disk = harness.disk;
@@ -387,6 +326,12 @@ fn truncated_batches_do_not_reappear() {
     let (harness, report) = Harness::open(disk, &params);
     assert_eq!((harness.store.log().last_index(), report.unknown_slots.len()), (Index(3), 0));
     assert_eq!(harness.store.log().slot(Index(3)).unwrap().header, Some(*new_batch.header()));
+}
+
+/// Recomputes the checksum of a frame or of a copy of the superblock.
+fn update_checksum(block: &mut [u8]) {
+    let crc = quorate_base::checksum::crc32c(&block[8..]);
+    block[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Opening a foreign or unreadable directory must fail with a specific error and must not modify it.
@@ -401,38 +346,34 @@ fn bad_directories_are_reported_and_left_unchanged() {
         assert!(disk.files == files_before && disk.writes == 0, "{error}: something was written");
         error
     };
-    let any_identity = ExpectedOwner::default();
-    assert_eq!(open_error(&TestDisk::default(), any_identity), OpenError::NotFormatted);
+    let any_owner = ExpectedOwner::default();
+    assert_eq!(open_error(&TestDisk::default(), any_owner), OpenError::NotFormatted);
 
     let mut foreign = TestDisk::default();
     foreign.files.insert(File::Superblock, b"something else entirely\n".repeat(2000));
-    assert_eq!(open_error(&foreign, any_identity), OpenError::ForeignFile { file: File::Superblock, offset: 0 });
+    assert_eq!(open_error(&foreign, any_owner), OpenError::ForeignFile { file: File::Superblock, offset: 0 });
 
     let mut unfinished = new_disk(3, &params);
     unfinished.files.get_mut(&File::Superblock).unwrap().fill(0);
-    assert_eq!(open_error(&unfinished, any_identity), OpenError::FormatInterrupted);
+    assert_eq!(open_error(&unfinished, any_owner), OpenError::FormatInterrupted);
     let mut wiped = disk.clone();
     wiped.files.get_mut(&File::Superblock).unwrap().fill(0);
-    assert!(matches!(open_error(&wiped, any_identity), OpenError::SuperblockDamaged { .. }), "its log is in use");
+    assert!(matches!(open_error(&wiped, any_owner), OpenError::SuperblockDamaged { .. }), "its log is in use");
 
-    let other_cluster = quorate_base::ClusterId(99);
+    let other_cluster = ClusterId(99);
     let error = open_error(&disk, ExpectedOwner { cluster: Some(other_cluster), node: None });
     assert!(
         matches!(error, OpenError::WrongCluster { file: File::Superblock, expected, .. } if expected == other_cluster)
     );
-    let error = open_error(&disk, ExpectedOwner { cluster: None, node: Some(quorate_base::NodeId(2)) });
+    let error = open_error(&disk, ExpectedOwner { cluster: None, node: Some(NodeId(2)) });
     assert!(matches!(error, OpenError::WrongNode { file: File::Superblock, .. }), "{error}");
 
     // One segment belongs to another cluster.
     let mut mixed = disk.clone();
-    let mut other_disk = TestDisk::default();
-    other_disk.files.insert(File::Segment(0), disk.files[&File::Segment(0)].clone());
-    let page = &mut other_disk.files.get_mut(&File::Segment(0)).unwrap()[2 * PAGE..3 * PAGE];
+    let page = &mut mixed.files.get_mut(&File::Segment(0)).unwrap()[2 * PAGE..3 * PAGE];
     page[16] ^= 1;
-    let crc = quorate_base::checksum::crc32c(&page[8..]);
-    page[4..8].copy_from_slice(&crc.to_le_bytes());
-    mixed.files.extend(other_disk.files);
-    let error = open_error(&mixed, any_identity);
+    update_checksum(page);
+    let error = open_error(&mixed, any_owner);
     assert!(matches!(error, OpenError::WrongCluster { file: File::Segment(0), offset: 8192, .. }), "{error}");
 
     // Written by a newer release.
@@ -441,42 +382,32 @@ fn bad_directories_are_reported_and_left_unchanged() {
         let len = if file == File::Superblock { quorate_journal::COPY_BYTES } else { PAGE };
         let block = &mut newer.files.get_mut(&file).unwrap()[offset..offset + len];
         block[8] = 9;
-        let crc = quorate_base::checksum::crc32c(&block[8..]);
-        block[4..8].copy_from_slice(&crc.to_le_bytes());
+        update_checksum(block);
         let expected = OpenError::UnsupportedFormat {
             file,
             offset: offset as u64,
             found: 9,
             supported: if file == File::Superblock { 3 } else { 1 },
-            written_by: quorate_base::Build::current(),
-            current_build: quorate_base::Build::current(),
+            written_by: Build::current(),
+            current_build: Build::current(),
         };
-        assert_eq!(open_error(&newer, any_identity), expected);
+        assert_eq!(open_error(&newer, any_owner), expected);
     }
 
     // The superblock was restored from an old copy.
     let mut harness = Harness::new(disk.clone(), &params);
-    (0..3).for_each(|_| drop(harness.append(1, 300)));
+    harness.append_many(3, 300);
     harness.settle();
     let mut old = harness.disk;
     old.files.insert(File::Superblock, disk.files[&File::Superblock].clone());
-    assert!(matches!(open_error(&old, any_identity), OpenError::RolledBack { .. }));
+    assert!(matches!(open_error(&old, any_owner), OpenError::RolledBack { .. }));
 
-    let mut read_only = disk.clone();
-    read_only.read_only = true;
-    let error = open_error(&read_only, any_identity);
+    let error = open_error(&TestDisk { read_only: true, ..disk.clone() }, any_owner);
     assert!(error.to_string().contains("read-only") && error.to_string().contains("super"), "{error}");
 
-    let config = quorate_base::Membership::with_voters(3);
+    let config = Membership::with_voters(3);
     let mut formatted_disk = disk.clone();
-    let error = quorate_journal::format(
-        &mut formatted_disk,
-        other_cluster,
-        quorate_base::MemberId { id: quorate_base::NodeId(1), incarnation: quorate_base::Incarnation(1) },
-        config,
-        quorate_base::BootCount(0),
-        &params,
-    )
-    .unwrap_err();
+    let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
+    let error = format(&mut formatted_disk, other_cluster, member, config, BootCount(0), &params).unwrap_err();
     assert!(matches!(error, OpenError::Exists { .. }) && formatted_disk.files == disk.files);
 }

@@ -5,19 +5,13 @@ use super::*;
 #[test]
 fn log_space_is_counted_in_slots_and_pages() {
     let params = Params::tiny(); // Each 64 KiB segment holds four slots or ten pages.
-    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let mut harness = Harness::format(params);
     let space = |harness: &Harness| (harness.store.log().used_bytes(), harness.store.log().free_bytes(true));
     let (used_bytes, free_bytes) = space(&harness);
-    harness.append(1, 100);
-    harness.settle();
+    harness.append_durably(1, 100);
     let slot_bytes = 16 << 10;
-    assert_eq!(
-        space(&harness),
-        (used_bytes + slot_bytes, free_bytes - slot_bytes),
-        "a lone small batch takes its slot"
-    );
-    harness.append(1, 24 << 10);
-    harness.settle();
+    assert_eq!(space(&harness), (used_bytes + slot_bytes, free_bytes - slot_bytes), "a small batch takes a slot");
+    harness.append_durably(1, 24 << 10);
     let page_bytes = (64 << 10) * 8 / 10;
     assert_eq!(space(&harness), (used_bytes + page_bytes, free_bytes - page_bytes), "seven pages and one");
     assert!(harness.store.log().free_bytes(false) < harness.store.log().free_bytes(true));
@@ -28,14 +22,12 @@ fn log_space_is_counted_in_slots_and_pages() {
 #[test]
 fn log_below_the_base_does_not_trigger_a_snapshot() {
     let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let batches: Vec<Batch> = (0..20).map(|_| harness.append(1, 100)).collect();
+    let mut harness = Harness::format(params);
+    let batches = harness.append_many(20, 100);
     harness.settle();
     let used_before = harness.store.log().used_bytes();
-    let base = Base::from_header(batches[17].header());
-    harness.tx.send(StoreIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() }));
-    harness.settle();
-    let reopened = Harness::new(harness.disk, &params);
+    harness.execute(save_base(&harness, &batches[17]));
+    let reopened = harness.reopen().0;
     assert_eq!(used_before, 5 * params.segment_bytes);
     assert_eq!(reopened.store.log().used_bytes(), params.segment_bytes);
 }
@@ -53,13 +45,8 @@ fn the_log_lasts_until_the_checkpoint_is_finished() {
 fn append_during_checkpoint(initial_batches: usize) {
     const EXTENTS: u64 = 32;
     let params = Params::tiny();
-    let mut harness = Harness::new(new_disk(3, &params), &params);
-    let append = |_| {
-        let batch = harness.append(1, 100);
-        harness.settle();
-        batch
-    };
-    let batches: Vec<Batch> = (0..initial_batches).map(append).collect();
+    let mut harness = Harness::format(params);
+    let batches = harness.append_durably(initial_batches, 100);
     harness.settle();
     let (index, mut is_full, mut stalled_rounds, mut longest_stall) = (Index(200), false, 0, 0);
     let (total_bytes, block) = (EXTENTS * params.extent_bytes(), quorate_base::Block::from_slice(&[1; 4096]));
@@ -73,13 +60,8 @@ fn append_during_checkpoint(initial_batches: usize) {
             harness.tx.send(StoreIn::WriteExtent { index, number: round, block: block.clone() });
         }
         if let Some(last) = batches.last().filter(|_| round == 2) {
-            let base = Base::from_header(last.header());
-            harness.tx.send(StoreIn::SaveHardState(HardState {
-                commit: base.index,
-                base,
-                ..harness.hard_state.clone()
-            }));
-            harness.tx.send(StoreIn::Recycle { below: base.index.next() });
+            harness.tx.send(save_base(&harness, last));
+            harness.tx.send(StoreIn::Recycle { below: last.index().next() });
         }
         harness.turn();
         // In each round, the disk completes all log operations and one checkpoint operation.
@@ -98,8 +80,7 @@ fn append_during_checkpoint(initial_batches: usize) {
         }
         stalled_rounds = if harness.durable > durable { 0 } else { stalled_rounds + 1 };
         longest_stall = longest_stall.max(stalled_rounds);
-        let full_report = |out: &StoreOut| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None };
-        is_full = harness.outputs.iter().rev().find_map(full_report) == Some(true);
+        is_full = is_log_full(&harness) == Some(true);
         let written = harness.outputs.iter().filter(|out| matches!(out, StoreOut::ExtentWritten { .. }));
         if written.count() as u64 == EXTENTS {
             assert!(round > 40, "the checkpoint took {round} rounds");
@@ -109,5 +90,5 @@ fn append_during_checkpoint(initial_batches: usize) {
     assert!(!is_full);
     // An extent counts as progress once it is read back, and up to eight writes can precede that read.
     assert!(longest_stall <= 8, "no batch was written for {longest_stall} rounds");
-    assert!(harness.durable.0 > 80, "the log's room is used: {}", harness.durable);
+    assert!(harness.durable.0 > 80, "the log's free space is used: {}", harness.durable);
 }

@@ -47,10 +47,8 @@ impl SnapshotConverter {
         for image in images.into_iter().filter(|image| image.count() > 0) {
             bytes.clear();
             let checksum = image.encode(&mut bytes);
-            let leaf_ref = LeafRef {
-                location: Location { offset: 0, len: bytes.len() as u32, checksum },
-                records: image.count() as u32,
-            };
+            let location = Location { offset: 0, len: bytes.len() as u32, checksum };
+            let leaf_ref = LeafRef { location, records: image.count() as u32 };
             summaries.summarize_leaf(id, &image, self.summary_fn(id), &mut key);
             let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes }.to_vec();
             Item::Leaf { key: &key, entry: &entry, bytes: &bytes }.encode(out);
@@ -63,7 +61,7 @@ impl SnapshotConverter {
         mut loaded: Vec<(u8, u8, LoadedPart)>,
         mut on_part: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<(), E> {
-        // A checkpoint lists every table, but a snapshot from the very beginning of a log lacks some realms.
+        // A checkpoint lists every table, but a snapshot taken near the start of the log lacks some realms.
         for &([realm, table_number], _) in &self.tables {
             if let Err(position) = loaded.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1)) {
                 loaded.insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
@@ -76,9 +74,7 @@ impl SnapshotConverter {
                 for block in history.freeze() {
                     let (bytes, mut part) = ([block.ends.as_flattened(), &block.bytes].concat(), Vec::new());
                     let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
-                    let (first_entry, entries) = (block.first, block.ends.len() as u64);
-                    let block = HistoryBlock { id, first_entry, entries, modified_index: self.index, location };
-                    Item::Block(block, &bytes).encode(&mut part);
+                    Item::Block(HistoryBlock::new(id, &block, self.index, location), &bytes).encode(&mut part);
                     on_part(part)?;
                 }
             }

@@ -40,6 +40,7 @@ pub enum ReceiveStep {
     },
 }
 
+#[derive(Default)]
 pub struct DeltaReceiver {
     parts: VecDeque<Vec<u8>>,
     /// The offset of the next item in the first part.
@@ -64,6 +65,7 @@ pub struct DeltaReceiver {
 }
 
 /// A cursor over the index of the local checkpoint.
+#[derive(Default)]
 struct LocalIndex {
     runs: RunMerger,
     /// The next two entries, as keys and values.
@@ -79,7 +81,7 @@ enum Slot {
         from: Vec<u8>,
         end: Vec<u8>,
     },
-    /// Trimming left no records.
+    /// A local leaf that has no records in the kept range.
     Empty,
 }
 
@@ -94,21 +96,10 @@ impl DeltaReceiver {
         let Manifest { next_extent, blocks, runs, .. } = &checkpoint.manifest;
         let empty_extents = checkpoint.usage.extents.iter().map(|(number, _)| (*number, 0)).collect();
         DeltaReceiver {
-            parts: VecDeque::new(),
-            offset: 0,
             local: LocalIndex { runs: RunMerger::new(runs), entries: VecDeque::new(), blocks: blocks.clone() },
-            keep_from: None,
-            queue: VecDeque::new(),
-            queue_start: 0,
-            reads: VecDeque::new(),
-            is_waiting: false,
-            is_finished: false,
             manifest: Manifest { runs: vec![Vec::new()], ..Manifest::default() },
-            table_totals: BTreeMap::new(),
             stream: Appender::new(ExtentUsage::new(checkpoint.usage.extent_bytes, empty_extents), *next_extent),
-            encoder: RecordEncoder::default(),
-            last_key: Vec::new(),
-            decoder: LeafDecoder::default(),
+            ..DeltaReceiver::default()
         }
     }
 
@@ -189,10 +180,8 @@ impl DeltaReceiver {
                 self.queue.push_back(Slot::Ready(key.to_vec(), entry.to_vec()));
             }
             Item::Block(block, []) => {
-                let is_same = |local_block: &&HistoryBlock| {
-                    (local_block.id, local_block.first_entry, local_block.location.checksum)
-                        == (block.id, block.first_entry, block.location.checksum)
-                };
+                let identity = |block: &HistoryBlock| (block.id, block.first_entry, block.location.checksum);
+                let is_same = |local_block: &&HistoryBlock| identity(local_block) == identity(&block);
                 let local_block = *self.local.blocks.iter().find(is_same).ok_or(MISMATCH)?;
                 self.stream.usage.add(local_block.location).ok_or(MISMATCH)?;
                 self.manifest.blocks.push(local_block);
@@ -236,9 +225,8 @@ impl DeltaReceiver {
         // Keep the entry if its leaf extends past this range, because the leaf may also overlap the next kept range.
         let is_consumed = upper_bound <= end;
         if &upper_bound[..] > from {
-            self.reads.push_back(
-                leaf_ref.location.read_request(ReadTag::Leaves(self.queue_start + self.queue.len() as u64, 0)),
-            );
+            let sequence = self.queue_start + self.queue.len() as u64;
+            self.reads.push_back(ReadRequest::new(leaf_ref.location, ReadTag::Leaves(sequence, 0)));
             self.queue.push_back(Slot::Trim { entry: value.clone(), from: from.to_vec(), end });
         }
         if is_consumed {
@@ -249,9 +237,9 @@ impl DeltaReceiver {
 
     /// Builds a new leaf from the records of a local leaf that lie in a kept range.
     fn trim_leaf(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let Slot::Trim { entry, from, end } = &self.queue[index] else { unreachable!("a read is for a cut") };
-        let (Entry { leaf_ref, modified_index, mut summaries }, (id, from)) =
-            (Entry::decode_trusted(entry), split_key(from));
+        let Slot::Trim { entry, from, end } = &self.queue[index] else { unreachable!("only trimming reads a leaf") };
+        let Entry { leaf_ref, modified_index, mut summaries } = Entry::decode_trusted(entry);
+        let (id, from) = split_key(from);
         let end = end.strip_prefix(&id);
         let mut records = self.decoder.verify(leaf_ref, bytes)?;
         records.retain(|(key, _)| key.compare(from).is_ge() && end.is_none_or(|end| key.compare(end).is_lt()));
@@ -278,10 +266,10 @@ impl DeltaReceiver {
             return Err(MALFORMED);
         }
         key.clone_into(&mut self.last_key);
-        let (leaf_ref, table_totals) =
-            (Entry::decode_trusted(value).leaf_ref, self.table_totals.entry(split_key(key).0).or_default());
-        *table_totals =
-            (table_totals.0 + u64::from(leaf_ref.records), table_totals.1.wrapping_add(leaf_ref.location.checksum));
+        let leaf_ref = Entry::decode_trusted(value).leaf_ref;
+        let (records, checksum_total) = self.table_totals.entry(split_key(key).0).or_default();
+        *records += u64::from(leaf_ref.records);
+        *checksum_total = checksum_total.wrapping_add(leaf_ref.location.checksum);
         self.encoder.push(key, value);
         if self.encoder.bytes.len() >= CHUNK_BYTES {
             self.finish_chunk();
@@ -291,7 +279,7 @@ impl DeltaReceiver {
 
     fn finish_chunk(&mut self) {
         if !self.encoder.bytes.is_empty() {
-            self.manifest.runs[0].push(self.stream.append(&self.encoder.bytes, hash64(&self.encoder.bytes)));
+            self.manifest.runs[0].push(self.stream.append_raw(&self.encoder.bytes));
             self.encoder.clear();
         }
     }
@@ -320,7 +308,7 @@ impl ReadTask for DeltaReceiver {
         match read.tag {
             ReadTag::IndexChunk(run, index) => self.local.runs.on_read(run, index, bytes),
             ReadTag::Leaves(number, _) => self.trim_leaf((number - self.queue_start) as usize, bytes),
-            ReadTag::Block(_) => unreachable!("own blocks are not read"),
+            ReadTag::Block(_) => unreachable!("the receiver reads no history blocks"),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::Item;
 use crate::checkpoint::index::{Entry, MALFORMED};
 use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger};
-use crate::checkpoint::{CorruptionError, Location, PartId, ReadRequest, ReadTag, ReadTask};
+use crate::checkpoint::{CorruptionError, PartId, ReadRequest, ReadTag, ReadTask};
 use crate::table::{LeafDecoder, LeafRef};
 
 /// The maximum number of index entries that one step visits.
@@ -16,6 +16,7 @@ const VISITS_PER_STEP: usize = 4096;
 
 /// Produces the parts of a delta on request. The parts depend only on the checkpoint and `base_index`, so a new sender can resume
 /// an interrupted transfer.
+#[derive(Default)]
 pub struct DeltaSender {
     manifest: Manifest,
     base_index: u64,
@@ -59,18 +60,8 @@ impl DeltaSender {
             manifest,
             base_index,
             part_bytes: extent_bytes as usize,
-            is_waiting: false,
-            keep_table: None,
-            planned_blocks: None,
-            is_finished: false,
             current_part,
-            part_number: 0,
-            visited_entries: 0,
-            requested_parts: BTreeSet::new(),
-            planned_parts: BTreeMap::new(),
-            reads: VecDeque::new(),
-            zeros: Vec::new(),
-            decoder: LeafDecoder::default(),
+            ..DeltaSender::default()
         })
     }
 
@@ -102,10 +93,8 @@ impl DeltaSender {
             if self.is_waiting {
                 break;
             }
-            if self.current_part.bytes.len() >= self.part_bytes
-                || 4 * self.visited_entries >= self.part_bytes
-                || self.is_finished
-            {
+            let is_full = self.current_part.bytes.len().max(4 * self.visited_entries) >= self.part_bytes;
+            if is_full || self.is_finished {
                 self.finish_part();
                 break;
             }
@@ -119,14 +108,14 @@ impl DeltaSender {
             MergeStep::End => self.planned_blocks = Some(0),
             MergeStep::Entry => {
                 let (key, entry) = self.runs.entry();
-                let (Entry { leaf_ref, modified_index, .. }, id) =
-                    (Entry::decode(entry).ok_or(MALFORMED)?, key.first_chunk());
+                let Entry { leaf_ref, modified_index, .. } = Entry::decode(entry).ok_or(MALFORMED)?;
+                let id = key.first_chunk().copied();
                 self.visited_entries += 1;
                 if modified_index > self.base_index {
                     self.keep_table = None;
                     self.zeros.resize(leaf_ref.location.len as usize, 0);
                     self.current_part.push(&Item::Leaf { key, entry, bytes: &self.zeros }, leaf_ref);
-                } else if std::mem::replace(&mut self.keep_table, id.copied()) != id.copied() {
+                } else if std::mem::replace(&mut self.keep_table, id) != id {
                     Item::Keep(key).encode(&mut self.current_part.bytes);
                 }
             }
@@ -153,7 +142,8 @@ impl DeltaSender {
     /// Ends the current part. Queues its reads if the part was requested, and otherwise discards it.
     fn finish_part(&mut self) {
         let (mut plan, part_number) = (std::mem::take(&mut self.current_part), self.part_number);
-        (self.part_number, self.visited_entries) = (part_number + 1, 0);
+        self.part_number += 1;
+        self.visited_entries = 0;
         if !self.requested_parts.remove(&part_number) {
             return;
         }
@@ -161,12 +151,10 @@ impl DeltaSender {
         let mut first = 0;
         for run in plan.holes.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
             let (offset, end) = (run[0].0.location.offset, run[run.len() - 1].0.location.end());
-            self.reads.push_back(ReadRequest {
-                offset,
-                len: (end - offset) as usize,
-                tag: ReadTag::Leaves(part_number, first),
-            });
-            (first, plan.pending_reads) = (first + run.len(), plan.pending_reads + 1);
+            let tag = ReadTag::Leaves(part_number, first);
+            self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, tag });
+            first += run.len();
+            plan.pending_reads += 1;
         }
         self.planned_parts.insert(part_number, plan);
     }
@@ -200,10 +188,8 @@ impl ReadTask for DeltaSender {
             ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
         };
         let plan = self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
-        let is_read = |location: Location| location.offset < read.offset + read.len as u64;
-        for &(leaf_ref, hole_offset) in
-            plan.holes[first..].iter().take_while(|(leaf_ref, _)| is_read(leaf_ref.location))
-        {
+        let end = read.offset + read.len as u64;
+        for &(leaf_ref, hole_offset) in plan.holes[first..].iter().take_while(|hole| hole.0.location.offset < end) {
             let bytes = leaf_ref.location.slice(read.offset, bytes);
             match leaf_ref.records {
                 0 => leaf_ref.location.verify_checksum(hash64(bytes))?,

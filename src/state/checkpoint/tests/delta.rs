@@ -4,9 +4,9 @@ use super::*;
 
 /// Transfers the sender's checkpoint and restarts the receiver from it. Returns the number of bytes sent.
 fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize, CorruptionError> {
-    let new_sender = || DeltaSender::new(&sender.root.0, EXTENT_BYTES, base_index).unwrap();
-    let (mut delta_sender, mut delta_receiver, mut next_part, mut sent_bytes) =
-        (new_sender(), DeltaReceiver::new(&receiver.checkpoint), 0, 0);
+    let new_sender = || DeltaSender::new(&sender.manifest, EXTENT_BYTES, base_index).unwrap();
+    let (mut delta_sender, mut delta_receiver) = (new_sender(), DeltaReceiver::new(&receiver.checkpoint));
+    let (mut next_part, mut sent_bytes) = (0, 0);
     loop {
         if delta_receiver.is_starved() {
             // Simulate an occasional restart of the sender.
@@ -22,13 +22,14 @@ fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize
                 }
             };
             assert_eq!(part.0, next_part);
-            (next_part, sent_bytes) = (next_part + 1, sent_bytes + part.1.len());
+            next_part += 1;
+            sent_bytes += part.1.len();
             delta_receiver.push(part.1);
         }
         match delta_receiver.step()? {
             ReceiveStep::More => receiver.disk.serve_reads(&mut delta_receiver)?,
             ReceiveStep::PartConsumed => {}
-            ReceiveStep::Extent(number, block) => _ = receiver.disk.0.insert(number, block),
+            ReceiveStep::Extent(number, block) => _ = receiver.disk.extents.insert(number, block),
             ReceiveStep::Done { manifest, extents } => {
                 receiver.install_root(sender.checkpoint_log_index, manifest, extents);
                 receiver.restart();
@@ -57,23 +58,21 @@ fn delta_makes_receiver_equal_to_sender() {
                     node.rng = Rng::new(change_seed);
                     node.mutate_randomly(count, key_space, remove_rate);
                     if rng.chance(0.7) {
-                        node.save(|_| !rng.chance(0.01));
+                        node.save_with(|_| !rng.chance(0.01));
                     }
                 }
             }
-            assert!(nodes[sender].save(|_| true));
+            nodes[sender].save();
             let [sender, receiver] = nodes.get_disjoint_mut([sender, lagging]).unwrap();
             let base_index = receiver.checkpoint_log_index;
             transfer(sender, receiver, base_index).unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
-            (receiver.models, receiver.index) = (sender.models.clone(), sender.index);
-            let [mut sender_state, mut receiver_state] =
-                [&sender, &receiver].map(|node| node.open(LeafMode::Load).unwrap().0);
+            receiver.models = sender.models.clone();
+            receiver.index = sender.index;
+            let (mut sender_state, mut receiver_state) = (sender.saved_state(), receiver.saved_state());
             assert!(receiver_state.tables.iter().map(records).eq(sender.models.clone()), "seed {seed} round {round}");
             assert_eq!(receiver_state.history.digest(), sender_state.history.digest());
-            assert_eq!(
-                receiver_state.tables[0].take_summaries().unwrap().digest(),
-                sender_state.tables[0].take_summaries().unwrap().digest()
-            );
+            let summary_digest = |state: &mut State| state.tables[0].take_summaries().unwrap().digest();
+            assert_eq!(summary_digest(&mut receiver_state), summary_digest(&mut sender_state));
         }
     }
 }
@@ -84,7 +83,7 @@ fn delta_size_tracks_changes_and_mismatch_is_detected() {
         (filled_node(10_000, 1_000), Node::new(2), filled_node(9_999, 1_000));
     assert!(transfer(&sender, &mut receiver, 0).unwrap() > 10_000_000);
     (0..100).for_each(|n| sender.put(0, key(n * 97), vec![2; 1_000]));
-    assert!(sender.save(|_| true));
+    sender.save();
     let sent_bytes = transfer(&sender, &mut receiver, 10_000).unwrap();
     assert!(sent_bytes < 110_000 && records(&receiver.state.tables[0]) == sender.models[0], "{sent_bytes} bytes");
     assert!(matches!(transfer(&sender, &mut diverged_node, 10_000), Err(CorruptionError::Malformed(_))));

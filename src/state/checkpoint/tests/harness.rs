@@ -42,14 +42,18 @@ impl StateParts for State {
     }
 }
 
-/// The extents by number, and a counter of blocking reads. Only the newest checkpoint and the one in progress keep their extents.
 #[derive(Clone, Default)]
-pub struct Disk(pub BTreeMap<u64, Block>, pub Arc<AtomicU64>);
+pub struct Disk {
+    /// The extents of the newest checkpoint and of the checkpoint in progress, by number.
+    pub extents: BTreeMap<u64, Block>,
+    pub blocking_reads: Arc<AtomicU64>,
+}
 
 impl Disk {
     pub fn bytes(&self, offset: u64, len: usize) -> Vec<u8> {
-        let extents: Vec<&[u8]> =
-            (offset / EXTENT_BYTES..(offset + len as u64).div_ceil(EXTENT_BYTES)).map(|n| &self.0[&n][..]).collect();
+        let extents: Vec<&[u8]> = (offset / EXTENT_BYTES..(offset + len as u64).div_ceil(EXTENT_BYTES))
+            .map(|n| &self.extents[&n][..])
+            .collect();
         extents.concat()[(offset % EXTENT_BYTES) as usize..][..len].to_vec()
     }
 
@@ -62,7 +66,7 @@ impl Disk {
 
 impl LeafReader for Disk {
     fn read(&self, offset: u64, len: usize) -> Vec<u8> {
-        self.1.fetch_add(1, Ordering::Relaxed);
+        self.blocking_reads.fetch_add(1, Ordering::Relaxed);
         self.bytes(offset, len)
     }
 
@@ -76,7 +80,8 @@ pub struct Node {
     pub checkpoint: CheckpointIndex,
     pub disk: Disk,
     /// The manifest and the extent numbers of the newest checkpoint.
-    pub root: (Vec<u8>, Vec<u64>),
+    pub manifest: Vec<u8>,
+    pub extents: Vec<u64>,
     pub written_bytes: u64,
     pub checkpoint_log_index: u64,
     /// The log index of the in-memory state.
@@ -86,14 +91,15 @@ pub struct Node {
 
 impl Node {
     pub fn new(seed: u64) -> Node {
-        let (state, models, disk, root) = Default::default();
+        let (state, models, disk, manifest, extents) = Default::default();
         Node {
             rng: Rng::new(seed),
             state,
             models,
             checkpoint: CheckpointIndex::new(EXTENT_BYTES),
             disk,
-            root,
+            manifest,
+            extents,
             written_bytes: 0,
             checkpoint_log_index: 0,
             index: 0,
@@ -130,10 +136,8 @@ impl Node {
     }
 
     /// Writes a checkpoint, calling `on_step` before each step. Abandons the checkpoint if `on_step` returns false.
-    pub fn save(&mut self, mut on_step: impl FnMut(&mut Node) -> bool) -> bool {
-        while self.checkpoint.is_merging() {
-            self.checkpoint.merge();
-        }
+    pub fn save_with(&mut self, mut on_step: impl FnMut(&mut Node) -> bool) -> bool {
+        self.finish_merge();
         let index = self.index;
         let mut writer = CheckpointWriter::begin(&mut self.checkpoint, &mut self.state, index, self.disk_limit);
         while on_step(self) {
@@ -142,7 +146,7 @@ impl Node {
                 WriteStep::NeedsLeaves(_, leaves) => _ = self.load_leaves(leaves),
                 WriteStep::Extent(number, block) => {
                     self.written_bytes += EXTENT_BYTES;
-                    self.disk.0.insert(number, block);
+                    self.disk.extents.insert(number, block);
                 }
                 WriteStep::Done { manifest, extents } => {
                     writer.commit(&mut self.checkpoint);
@@ -157,9 +161,27 @@ impl Node {
         false
     }
 
+    /// Writes a checkpoint without interruptions.
+    pub fn save(&mut self) {
+        assert!(self.save_with(|_| true));
+    }
+
+    fn finish_merge(&mut self) {
+        while self.checkpoint.is_merging() {
+            self.checkpoint.merge();
+        }
+    }
+
+    /// Loads the newest checkpoint in full.
+    pub fn saved_state(&self) -> State {
+        self.open(LeafMode::Load).unwrap().0
+    }
+
     pub fn install_root(&mut self, index: u64, manifest: Vec<u8>, extents: Vec<u64>) {
-        self.disk.0.retain(|number, _| extents.binary_search(number).is_ok());
-        (self.checkpoint_log_index, self.root) = (index, (manifest, extents));
+        self.disk.extents.retain(|number, _| extents.binary_search(number).is_ok());
+        self.checkpoint_log_index = index;
+        self.manifest = manifest;
+        self.extents = extents;
     }
 
     pub fn attach(&mut self) {
@@ -186,9 +208,7 @@ impl Node {
     /// Marks the leaves of damaged extents for rewriting. Returns the leaves that could not be read.
     pub fn repair(&mut self) -> Vec<SuspectLeaf> {
         let mut suspects = Vec::new();
-        while self.checkpoint.is_merging() {
-            self.checkpoint.merge();
-        }
+        self.finish_merge();
         while self.checkpoint.is_searching() {
             self.checkpoint.search(&mut suspects);
         }
@@ -205,7 +225,7 @@ impl Node {
     }
 
     pub fn open(&self, leaf_mode: LeafMode) -> Result<(State, CheckpointIndex), CorruptionError> {
-        let mut opener = CheckpointOpener::new(&self.root.0, EXTENT_BYTES, self.root.1.iter().copied(), leaf_mode)?;
+        let mut opener = CheckpointOpener::new(&self.manifest, EXTENT_BYTES, self.extents.iter().copied(), leaf_mode)?;
         while !opener.is_ready() {
             if opener.has_work() {
                 opener.step()?;

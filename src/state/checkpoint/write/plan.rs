@@ -19,8 +19,9 @@ const PENDING_MOVES_MAX: usize = 128;
 
 /// The entries that the cleaner visits per dirty leaf. A pass therefore ends by the time an eighth of the leaves have changed.
 const VISITS_PER_CHANGE: usize = 8;
-/// The cleaner's minimum quota per checkpoint, as (entries to visit, extents' worth of bytes to move).
-const CLEANER_QUOTA_MIN: (usize, usize) = (64 << 10, 32);
+/// In each checkpoint, the cleaner may visit at least this many entries, and move the bytes of this many extents.
+const VISIT_QUOTA_MIN: usize = 64 << 10;
+const MOVE_QUOTA_EXTENTS_MIN: usize = 32;
 
 /// The maximum number of runs in the index. Startup has to merge all of them.
 const RUNS_MAX: usize = 64;
@@ -83,7 +84,8 @@ impl CheckpointWriter {
         for _ in 0..RETIRES_PER_STEP {
             let Some((id, keys)) = checkpoint.stale_keys.get(list) else { break };
             let Some(key) = keys.get(position) else {
-                (list, position) = (list + 1, 0);
+                list += 1;
+                position = 0;
                 continue;
             };
             index_key.clear();
@@ -98,17 +100,12 @@ impl CheckpointWriter {
 
     /// Removes all index entries of the tables that are rewritten in full.
     pub(super) fn retire_replaced(&mut self, position: usize, checkpoint: &mut CheckpointIndex) -> WriteStep {
-        let Some(position) = (position..self.tables.len())
-            .find(|&position| !checkpoint.saved_generations.contains_key(&self.tables[position].0))
-        else {
+        let is_replaced = |&position: &usize| !checkpoint.saved_generations.contains_key(&self.tables[position].0);
+        let Some(position) = (position..self.tables.len()).find(is_replaced) else {
             return self.finish_plan(checkpoint);
         };
-        let keys: Vec<_> = checkpoint
-            .index
-            .scan_prefix(&self.tables[position].0)
-            .take(RETIRES_PER_STEP)
-            .map(|(key, _)| key.to_vec())
-            .collect();
+        let entries = checkpoint.index.scan_prefix(&self.tables[position].0).take(RETIRES_PER_STEP);
+        let keys: Vec<_> = entries.map(|(key, _)| key.to_vec()).collect();
         keys.iter().for_each(|key| self.retire(checkpoint, key));
         self.end_step();
         self.phase = Phase::Replace(position + usize::from(keys.len() < RETIRES_PER_STEP));
@@ -123,21 +120,15 @@ impl CheckpointWriter {
         self.pending_moves.retain(|index_key| {
             let (id, key) = split_key(index_key);
             let Entry { leaf_ref, modified_index, .. } =
-                Entry::decode_trusted(checkpoint.index.get(index_key).expect("the tour has found it"));
+                Entry::decode_trusted(checkpoint.index.get(index_key).expect("the cleaner has found this entry"));
             let Some(saved_generation) = checkpoint.saved_generation(id, parts) else { return false };
-            // Skip evicted leaves in damaged extents. They need a repair, which could delay the checkpoint for too long.
-            let is_damaged = || {
-                leaf_ref
-                    .location
-                    .extents(checkpoint.usage.extent_bytes)
-                    .any(|extent| checkpoint.damaged_extents.contains(&extent))
-            };
             match parts.table(id).find_saved(key, leaf_ref.location, saved_generation) {
                 SavedLeaf::Resident(image) => {
                     parts.table(id).pin(key, self.generation);
                     self.leaves.push_back((id, image, modified_index));
                 }
-                SavedLeaf::Evicted(leaf) if !is_damaged() => {
+                // Skip evicted leaves in damaged extents. They need a repair, which could delay the checkpoint for too long.
+                SavedLeaf::Evicted(leaf) if !checkpoint.is_damaged(leaf_ref.location) => {
                     prefetch.push(leaf);
                     return true;
                 }
@@ -147,10 +138,8 @@ impl CheckpointWriter {
         });
         let is_idle = !has_advanced && self.leaves.is_empty();
         if !prefetch.is_empty() {
-            return WriteStep::NeedsLeaves(
-                is_idle && (self.pending_moves.len() >= PENDING_MOVES_MAX || !self.can_clean()),
-                prefetch,
-            );
+            let is_blocked = is_idle && (self.pending_moves.len() >= PENDING_MOVES_MAX || !self.can_clean());
+            return WriteStep::NeedsLeaves(is_blocked, prefetch);
         }
         if is_idle && !self.can_clean() {
             self.phase = Phase::Blocks;
@@ -159,7 +148,7 @@ impl CheckpointWriter {
     }
 
     fn can_clean(&self) -> bool {
-        self.cleaner_pass.is_some() && self.cleaner_quota.0 > 0 && self.cleaner_quota.1 > 0
+        self.cleaner_pass.is_some() && self.visit_quota > 0 && self.move_quota_bytes > 0
     }
 
     /// Scans the next index entries and queues the leaves to move. Returns false if the pass cannot advance now.
@@ -168,14 +157,15 @@ impl CheckpointWriter {
         let Some(pass) = self.cleaner_pass.as_mut().filter(|_| can_advance) else { return false };
         let mut work = 0;
         for (key, value) in checkpoint.index.ascend(Bound::Excluded(&pass.last_key)) {
-            (work, self.cleaner_quota.0) = (work + 1, self.cleaner_quota.0 - 1);
+            work += 1;
+            self.visit_quota -= 1;
             let location = Location::decode(&mut &*value).expect("the index in memory was checked");
             if pass.should_move(location, self.stream.usage.extent_bytes) {
                 work += VISITS_PER_MOVE;
-                self.cleaner_quota.1 = self.cleaner_quota.1.saturating_sub(location.len as usize);
+                self.move_quota_bytes = self.move_quota_bytes.saturating_sub(location.len as usize);
                 self.pending_moves.push_back(key.to_vec());
             }
-            if self.cleaner_quota.0 == 0 || self.cleaner_quota.1 == 0 || work >= VISITS_PER_STEP {
+            if self.visit_quota == 0 || self.move_quota_bytes == 0 || work >= VISITS_PER_STEP {
                 key.copy_to(&mut pass.last_key);
                 return true;
             }
@@ -188,28 +178,27 @@ impl CheckpointWriter {
     /// of the index entries moves the same fraction of the pass's live bytes.
     fn plan_cleaning(&mut self, checkpoint: &CheckpointIndex) -> u64 {
         let Some(pass) = &self.cleaner_pass else { return 0 };
-        let visits = CLEANER_QUOTA_MIN.0.max(VISITS_PER_CHANGE * self.leaves.len());
+        let visits = VISIT_QUOTA_MIN.max(VISITS_PER_CHANGE * self.leaves.len());
         let share = u128::from(pass.live_bytes) * visits as u128 / u128::from(checkpoint.index.len().max(1));
         let bytes = (share.min(pass.live_bytes.into()) as usize).min(3 * self.leaf_bytes);
         // The leaves to move are not spread evenly over the index, so allow 50 % more bytes than the estimate.
-        self.cleaner_quota =
-            (visits, (bytes / 2 * 3).max(CLEANER_QUOTA_MIN.1 * self.stream.usage.extent_bytes as usize));
+        self.move_quota_bytes = (bytes / 2 * 3).max(MOVE_QUOTA_EXTENTS_MIN * self.stream.usage.extent_bytes as usize);
+        self.visit_quota = visits;
         bytes as u64
     }
 
     /// Decides which history blocks to write, and whether to rewrite the whole index.
     fn finish_plan(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
         let (size, moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
-        let mut old = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
-        let is_damaged =
-            |location: Location| location.extents(size).any(|extent| checkpoint.damaged_extents.contains(&extent));
+        let mut old_blocks = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
+        let is_damaged = |location| checkpoint.is_damaged(location);
         for (id, block, modified_index) in std::mem::take(&mut self.blocks) {
-            while let Some(dropped) = old.next_if(|old| (old.id, old.first_entry) < (id, block.first)) {
+            while let Some(dropped) = old_blocks.next_if(|old| (old.id, old.first_entry) < (id, block.first)) {
                 self.stream.usage.remove(dropped.location);
             }
             // Entries are only appended, so a block with the same entries has the same bytes.
-            let unchanged =
-                old.next_if(|old| (old.id, old.first_entry, old.entries) == (id, block.first, block.ends.len() as u64));
+            let unchanged = old_blocks
+                .next_if(|old| (old.id, old.first_entry, old.entries) == (id, block.first, block.ends.len() as u64));
             let must_move = |location| {
                 is_damaged(location) || self.cleaner_pass.as_ref().is_some_and(|pass| pass.should_move(location, size))
             };
@@ -222,7 +211,7 @@ impl CheckpointWriter {
                 None => self.blocks.push_back((id, block, modified_index)),
             }
         }
-        old.for_each(|dropped| self.stream.usage.remove(dropped.location));
+        old_blocks.for_each(|dropped| self.stream.usage.remove(dropped.location));
 
         // Even a short run keeps an extent in use, so it counts as at least one extent.
         let run_bytes = |run: &Vec<Location>| run.iter().map(|location| u64::from(location.len)).sum::<u64>();
@@ -233,18 +222,11 @@ impl CheckpointWriter {
             || self.manifest.runs.len() >= RUNS_MAX
             || self.manifest.index_chunks().any(is_damaged);
         if self.is_full_run {
-            std::mem::take(&mut self.manifest.runs)
-                .into_iter()
-                .flatten()
-                .for_each(|location| self.stream.usage.remove(location));
+            self.manifest.runs.drain(..).flatten().for_each(|location| self.stream.usage.remove(location));
         }
         self.phase = Phase::Leaves;
-        let block_bytes: usize = self.blocks.iter().map(|(_, block, _)| block.bytes.len() + 4 * block.ends.len()).sum();
-        WriteStep::Planned(
-            (self.leaf_bytes + block_bytes) as u64
-                + moved_bytes
-                + new_run_bytes
-                + if self.is_full_run { first_run_bytes } else { 0 },
-        )
+        let block_bytes: usize = self.blocks.iter().map(|(_, block, _)| block.stored_len()).sum();
+        let index_bytes = new_run_bytes + if self.is_full_run { first_run_bytes } else { 0 };
+        WriteStep::Planned((self.leaf_bytes + block_bytes) as u64 + moved_bytes + index_bytes)
     }
 }

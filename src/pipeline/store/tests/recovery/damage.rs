@@ -1,28 +1,28 @@
 //! Tests damage at rest to single copies, page ranges and file lengths. Every acknowledged batch must be intact or known to be
 //! lost, or else opening the directory must fail.
 
-use quorate_base::ports::File;
-use quorate_base::{Chain, Index, PAGE, Rng};
-use quorate_journal::message::StoreIn;
-use quorate_journal::test_disk::TestDisk;
-use quorate_journal::{ExpectedOwner, OpenError, Params, examine};
+use super::*;
 
-use super::{assert_no_silent_loss, durable_log, smallest_params};
-use crate::store::harness::Harness;
+/// Flips the bits `mask` of each byte on the disk in turn, and calls `check` with the damaged disk and the place of the damage.
+fn flip_each_byte(disk: &TestDisk, mask: u8, mut check: impl FnMut(&mut TestDisk, &str)) {
+    let mut corrupted = disk.clone();
+    for (&file, bytes) in &disk.files {
+        for offset in 0..bytes.len() {
+            corrupted.files.get_mut(&file).unwrap()[offset] ^= mask;
+            check(&mut corrupted, &format!("{file} byte {offset}"));
+            corrupted.files.get_mut(&file).unwrap()[offset] ^= mask;
+        }
+    }
+}
 
 #[test]
 fn no_flipped_byte_causes_silent_loss() {
     let params = smallest_params();
     let (disk, batches) = durable_log(3, &params, 5, 1500);
     let mut unknown_count = 0;
-    let mut corrupted = disk.clone();
-    for (&file, bytes) in &disk.files {
-        for offset in 0..bytes.len() {
-            corrupted.files.get_mut(&file).unwrap()[offset] ^= 0x20;
-            unknown_count += assert_no_silent_loss(&mut corrupted, &params, &batches, &format!("{file} byte {offset}"));
-            corrupted.files.get_mut(&file).unwrap()[offset] ^= 0x20;
-        }
-    }
+    flip_each_byte(&disk, 0x20, |disk, context| {
+        unknown_count += assert_no_silent_loss(disk, &params, &batches, context)
+    });
     assert!(unknown_count > 5 * 1500, "flips in bodies make their slots unknown: {unknown_count}");
 }
 
@@ -31,23 +31,14 @@ fn a_single_node_never_loses_data_silently_to_a_flipped_byte() {
     let params = smallest_params();
     let (disk, batches) = durable_log(1, &params, 4, 300);
     let mut rejections = 0;
-    let mut corrupted = disk.clone();
-    for (&file, bytes) in &disk.files {
-        for offset in 0..bytes.len() {
-            corrupted.files.get_mut(&file).unwrap()[offset] ^= 1;
-            match examine(&mut corrupted, &params, ExpectedOwner::default()) {
-                Ok(recovered) => {
-                    assert_eq!(recovered.log.last_index(), Index(4), "{file} byte {offset}");
-                    assert!(
-                        recovered.log.slots().zip(&batches).all(|(slot, batch)| slot.header == Some(*batch.header()))
-                    );
-                }
-                Err(OpenError::BatchLost { .. }) => rejections += 1,
-                Err(error) => panic!("{file} byte {offset}: {error}"),
-            }
-            corrupted.files.get_mut(&file).unwrap()[offset] ^= 1;
+    flip_each_byte(&disk, 1, |disk, context| match examine(disk, &params, ExpectedOwner::default()) {
+        Ok(recovered) => {
+            assert_eq!(recovered.log.last_index(), Index(4), "{context}");
+            assert!(recovered.log.slots().zip(&batches).all(|(slot, batch)| slot.header == Some(*batch.header())));
         }
-    }
+        Err(OpenError::BatchLost { .. }) => rejections += 1,
+        Err(error) => panic!("{context}: {error}"),
+    });
     assert!(rejections > 4 * 300, "{rejections}");
 }
 
@@ -70,11 +61,6 @@ fn short_or_missing_file_is_reported() {
     }
 }
 
-fn locate_batch(disk: &mut TestDisk, params: &Params, index: Index) -> quorate_journal::BatchLocation {
-    let recovered = examine(disk, params, ExpectedOwner::default()).unwrap();
-    recovered.log.entry(index).unwrap().location.unwrap()
-}
-
 /// Overwrites a page with zeros or random bytes, or flips one of its bits.
 pub(super) fn corrupt_page(disk: &mut TestDisk, file: u32, offset: u64, rng: &mut Rng) {
     let bytes = &mut disk.files.get_mut(&File::Segment(file)).unwrap()[offset as usize..][..PAGE];
@@ -94,7 +80,8 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
         let params = Params::tiny();
         let bytes = rng.between(100, 9000) as usize;
         let (mut disk, batches) = durable_log(3, &params, 20, bytes);
-        let locations: Vec<_> = batches.iter().map(|batch| locate_batch(&mut disk, &params, batch.index())).collect();
+        let log = examine(&mut disk, &params, ExpectedOwner::default()).unwrap().log;
+        let locations: Vec<_> = batches.iter().map(|batch| log.location(batch.index()).unwrap()).collect();
         let mut corrupt_bodies = 0;
         for location in &locations {
             let disk_before = disk.clone();
@@ -120,13 +107,12 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
         while !missing.is_empty() {
             let index = missing.swap_remove(rng.below(missing.len() as u64) as usize);
             // A different batch of the same index is not accepted.
-            let wrong_batch = crate::store::harness::batch(index, Chain(9), 1, 10);
+            let wrong_batch = batch(index, Chain(9), 1, 10);
             harness.tx.send(StoreIn::Repair { batch: wrong_batch });
-            harness.tx.send(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
-            harness.settle();
+            harness.execute(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
         }
         assert_eq!(harness.durable, Index(20), "seed {seed}");
-        let (mut reopened, report) = Harness::open(harness.disk, &params);
+        let (mut reopened, report) = harness.reopen();
         assert_eq!((report.present_slots, report.bad_frames), (20, 0), "seed {seed}");
         let read_batches = reopened.store.log().read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
         assert!(read_batches.iter().zip(&batches).all(|(a, b)| a.header() == b.header()));
@@ -159,15 +145,14 @@ fn lost_page_ranges_can_be_repaired() {
         let mut missing = report.unknown_slots.clone();
         while !missing.is_empty() {
             let index = missing.swap_remove(rng.below(missing.len() as u64) as usize);
-            harness.tx.send(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
-            harness.settle();
+            harness.execute(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
         }
         assert_eq!(harness.durable, Index(40), "seed {seed}");
-        (harness.next_index, harness.chain) = (Index(41), batches[39].chain());
+        harness.continue_after(Index(40), batches[39].chain());
         harness.append(2, 700);
         harness.settle();
         assert_eq!(harness.durable, Index(41), "seed {seed}");
-        let (_, report) = Harness::open(harness.disk, &params);
+        let (_, report) = harness.reopen();
         assert_eq!((report.present_slots, report.unknown_slots.len()), (41, 0), "seed {seed}");
     }
 }
