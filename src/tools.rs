@@ -20,6 +20,7 @@ mod member;
 mod nodes;
 mod private_file;
 mod serve;
+mod signals;
 mod snapshot;
 mod snapshot_chunks;
 mod status;
@@ -46,7 +47,7 @@ pub struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run one node.
-    Serve(serve::Args),
+    Serve(zoo_cfg::ZooCfgArgs),
     /// Run one node as a drop-in replacement for etcd, with etcd's flags, environment variables and configuration file. A binary
     /// named `etcd` runs this command.
     #[command(disable_help_flag = true)]
@@ -88,7 +89,8 @@ enum Command {
     /// Transfer leadership to another node.
     Transfer(transfer::Args),
     /// Save, check and restore the whole state; make regular backups.
-    Snapshot(snapshot::Args),
+    #[command(subcommand)]
+    Snapshot(snapshot::Action),
     /// Examine a node's log.
     #[command(subcommand)]
     Log(Log),
@@ -149,7 +151,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Top(args) => top::run(args),
         Command::Member(args) => member::run(&args),
         Command::Transfer(args) => transfer::run(&args),
-        Command::Snapshot(args) => snapshot::run(args),
+        Command::Snapshot(action) => snapshot::run(action),
         Command::Log(Log::Inspect(args)) => inspect::run(args),
         Command::Completions(args) => args.run(),
         Command::Man(args) => args.run(),

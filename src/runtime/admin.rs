@@ -10,6 +10,7 @@ mod download;
 mod findings;
 mod heatmap;
 mod http;
+pub mod json;
 mod latencies;
 mod member_status;
 mod members;
@@ -45,6 +46,7 @@ pub use peer_client::PeerClient;
 pub use peer_requests::Mailbox;
 use quorate_doors::Servers;
 use quorate_observe::MetricsWriter;
+use quorate_pipeline::channel::ChannelWaker;
 pub use routes::{ENDPOINTS, Endpoint};
 use server::Server;
 use tokio::task::{LocalSet, spawn_local};
@@ -91,8 +93,14 @@ pub struct Backend {
     pub notify_ready: bool,
     /// Whether the process exits once this node has been removed from the cluster.
     pub exit_on_removal: bool,
-    /// Set when the admin thread stops the process for that reason.
+    /// Set when the admin thread stops the process because the node has been removed.
     pub is_removed: Arc<AtomicBool>,
+}
+
+impl Backend {
+    fn wake_loops(&self) {
+        self.wakers.iter().for_each(|waker| waker.wake());
+    }
 }
 
 /// Starts the admin thread, which runs until the process exits. Without a listener, it runs only background tasks such as the
@@ -110,12 +118,10 @@ pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> 
 
 async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
     if server.backend.notify_ready {
-        let ready_server = server.clone();
-        spawn_local(async move { notify::notify_when_ready(&ready_server.backend).await });
+        spawn_local(notify::notify_when_ready(server.clone()));
     }
     if server.backend.exit_on_removal {
-        let removal_server = server.clone();
-        spawn_local(async move { notify::exit_when_removed(&removal_server.backend).await });
+        spawn_local(notify::exit_when_removed(server.clone()));
     }
     spawn_local(server.clone().run_background());
     let Some(listener) = listener else { return std::future::pending().await };
@@ -163,45 +169,38 @@ mod tests {
 
     #[test]
     fn http_requests_reach_the_node_and_get_responses() {
-        let (request_tx, mut incoming) = channel(4);
+        let (request_tx, mut request_rx) = channel(4);
         let (mut response_tx, response_rx) = channel(4);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let source: MetricsSource = Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
         let downloads = Arc::new(());
         let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
-        let (permissions, rejected) =
-            (SharedPermissions::new(Permissions::ByToken { requires_cert: false }), ReloadErrors::default());
         let config = Args::default().check(1).unwrap();
         let doors = Arc::new(Servers::open(&config.doors, &config.listen, &start::host(1)).unwrap());
-        let (metrics_sources, wakers) = (vec![source], Vec::new());
-        let (tls, notify_ready, exit_on_removal, dashboard_writes, admin_address, peer_client) =
-            (None, false, false, None, Some(address), PeerClient::default());
         let (mailbox, mut peers) = Mailbox::open(LoopWaker::new().unwrap());
-        let (trackers, mailbox) =
-            (RefCell::new(LatencyTrackers::new(Vec::new(), Vec::new())), RefCell::new(Some(mailbox)));
         let data = tempfile::tempdir().unwrap();
-        let token = token::Token::create(data.path(), admin_address);
+        let token = token::Token::create(data.path(), Some(address));
         let request_tail = format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
         let backend = Backend {
             token,
             node_client,
             doors,
-            wakers,
-            metrics_sources,
+            wakers: Vec::new(),
+            metrics_sources: vec![source],
             downloads: downloads.clone(),
-            tls,
-            permissions,
-            dashboard_writes,
-            reload_errors: rejected,
-            admin_address,
-            trackers,
-            peer_client,
-            mailbox,
+            tls: None,
+            permissions: SharedPermissions::new(Permissions::ByToken { requires_cert: false }),
+            dashboard_writes: None,
+            reload_errors: ReloadErrors::default(),
+            admin_address: Some(address),
+            trackers: RefCell::default(),
+            peer_client: PeerClient::default(),
+            mailbox: RefCell::new(Some(mailbox)),
             connections: ConnectionLister::default(),
             mover: None,
-            notify_ready,
-            exit_on_removal,
+            notify_ready: false,
+            exit_on_removal: false,
             is_removed: Arc::default(),
         };
         start(Some(listener), backend).unwrap();
@@ -215,7 +214,7 @@ mod tests {
         let should_stop = stop.clone();
         let node = std::thread::spawn(move || {
             while !should_stop.load(Ordering::Relaxed) {
-                let Some((request_id, request)) = incoming.try_recv() else {
+                let Some((request_id, request)) = request_rx.try_recv() else {
                     std::thread::sleep(Duration::from_millis(1));
                     continue;
                 };
@@ -235,19 +234,15 @@ mod tests {
         let rejected = get(address, &format!("POST /transfer?to=3 {request_tail}"));
         assert!(rejected.starts_with("HTTP/1.1 409 ") && rejected.contains("not the leader"), "{rejected}");
         let active_downloads = vec![downloads; download::CONCURRENT_MAX];
-        let busy_response = get(address, &format!("GET /snapshot {request_tail}"));
-        assert!(
-            busy_response.starts_with("HTTP/1.1 503 ") && busy_response.contains("downloads are running"),
-            "{busy_response}"
-        );
+        let busy = get(address, &format!("GET /snapshot {request_tail}"));
+        assert!(busy.starts_with("HTTP/1.1 503 ") && busy.contains("downloads are running"), "{busy}");
         drop(active_downloads);
         // These members do not authenticate each other, so a request on the peer port may come from any local process.
         let mut peer_request = |page: &str| {
-            let incoming = AdminQuery { signer: None, remote_ip: None, page: page.into() };
-            peers.requests.send((ConnId { slot: 1, generation: 1 }, incoming));
-            let reply = std::iter::repeat_with(|| peers.responses.try_recv());
-            let reply = reply.inspect(|_| std::thread::sleep(Duration::from_millis(1))).flatten().next().unwrap();
-            String::from_utf8(reply.1).unwrap()
+            let query = AdminQuery { signer: None, remote_ip: None, page: page.into() };
+            peers.requests.send((ConnId { slot: 1, generation: 1 }, query));
+            let (_, response) = testkit::wait_for("a response", || peers.responses.try_recv());
+            String::from_utf8(response).unwrap()
         };
         std::thread::sleep(Duration::from_millis(50)); // Wait until the cached status expires.
         assert!(peer_request("node").contains("\"commit\":5"));

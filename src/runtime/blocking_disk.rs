@@ -39,7 +39,7 @@ impl BlockingDisk for FileDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        // Direct reads need page-aligned buffers. Most callers have them; for others the bytes are copied.
+        // Direct reads need page-aligned buffers. An unaligned buffer is filled from an aligned one.
         if buf.as_ptr().addr().is_multiple_of(PAGE) && buf.len().is_multiple_of(PAGE) {
             let result = self.handle(file).and_then(|f| f.read_exact_at(buf, offset));
             return result.map_err(|e| disk_fault("read", file, offset, e));
@@ -81,9 +81,8 @@ const LOAD_ALL_ENV: &str = "QUORATE_LOAD_ALL";
 
 impl PageReader for DataDir {
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        self.open_file(file)
-            .and_then(|handle| handle.read_exact_at(buf, offset))
-            .map_err(|e| disk_fault("read", file, offset, e))
+        let result = self.open_file(file).and_then(|handle| handle.read_exact_at(buf, offset));
+        result.map_err(|e| disk_fault("read", file, offset, e))
     }
 
     fn needs_full_check(&self) -> bool {
@@ -112,13 +111,9 @@ mod tests {
     use super::*;
     use crate::dir::DirError;
 
-    fn scratch_dir() -> tempfile::TempDir {
-        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
-    }
-
     #[test]
     fn written_data_survives_reopening_the_directory() {
-        let temp_dir = scratch_dir();
+        let temp_dir = testkit::temp_dir();
         let path = temp_dir.path().join("data");
         let block = Block::from_slice(&[9; 5000]);
         {
@@ -143,7 +138,7 @@ mod tests {
 
     #[test]
     fn file_system_errors_are_reported() {
-        let temp_dir = scratch_dir();
+        let temp_dir = testkit::temp_dir();
         let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
         let mut disk = FileDisk::new(dir.clone());
         disk.create(File::Segment(0), 8192).unwrap();

@@ -46,12 +46,14 @@ pub fn apply(budget: u64, tuning: &mut Tuning) {
     let heap = (budget - FIXED_OVERHEAD) / 10 * 9;
     heap::configure(heap / 2, budget / 128);
     let limits = &mut tuning.checkpoints;
-    (limits.memory_budget, limits.memory_used, limits.dirty_bytes_max) = (heap, heap::allocated, heap / 24);
+    limits.memory_budget = heap;
+    limits.memory_used = heap::allocated;
+    limits.dirty_bytes_max = heap / 24;
     tuning.kv_auto_compaction = tuning.kv_auto_compaction.map(|max| max.min(budget / 8));
     tuning.client_bytes = usize::try_from(budget / 4).unwrap_or(usize::MAX);
-    let buffer = usize::try_from(budget / 64).unwrap_or(usize::MAX);
-    tuning.cache_bytes = tuning.cache_bytes.min(buffer);
-    tuning.order.read_ahead_bytes = tuning.order.read_ahead_bytes.min(buffer);
+    let buffer_bytes = usize::try_from(budget / 64).unwrap_or(usize::MAX);
+    tuning.cache_bytes = tuning.cache_bytes.min(buffer_bytes);
+    tuning.order.read_ahead_bytes = tuning.order.read_ahead_bytes.min(buffer_bytes);
 }
 
 #[cfg(test)]
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_the_machine_and_the_enclosing_groups_counts() {
+    fn the_lowest_limit_of_the_machine_and_its_cgroups_applies() {
         let available_with = |files: &[(&str, &str)]| {
             let machine = [("/proc/meminfo", "MemTotal:  8000 kB\nMemFree: 1 kB\n")];
             let all_files = || files.iter().chain(&machine);
@@ -68,14 +70,8 @@ mod tests {
         assert_eq!(available_with(&[]), 8000 << 10);
         let group = ("/proc/self/cgroup", "0::/a/b\n");
         assert_eq!(available_with(&[group, ("/sys/fs/cgroup/a/b/memory.max", "max\n")]), 8000 << 10);
-        assert_eq!(
-            available_with(&[
-                group,
-                ("/sys/fs/cgroup/a/b/memory.max", "900\n"),
-                ("/sys/fs/cgroup/a/memory.max", "700\n")
-            ]),
-            700
-        );
+        let limits = [("/sys/fs/cgroup/a/b/memory.max", "900\n"), ("/sys/fs/cgroup/a/memory.max", "700\n")];
+        assert_eq!(available_with(&[group, limits[0], limits[1]]), 700);
         // A container without a cgroup namespace has its own cgroup mounted at the root.
         let cgroup_v1 = ("/proc/self/cgroup", "5:cpu:/x\n4:memory:/docker/x\n");
         assert_eq!(available_with(&[cgroup_v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n")]), 500);

@@ -1,8 +1,8 @@
 //! Decides which client connection a new one replaces when the table is full. Both runtimes use it.
 //!
-//! The connections in the first seven eighths of the table are never evicted, so a flood cannot disconnect earlier clients. The last
-//! eighth is shared: the source that holds most of it loses its oldest connection. Connections without credentials go first,
-//! because on loopback or behind a proxy all clients have one source.
+//! The connections in the first seven eighths of the table are never evicted, so a flood cannot disconnect earlier clients. In the
+//! last eighth, the source address with the most connections loses its oldest one. Connections without credentials are evicted
+//! first, because on loopback or behind a proxy all clients have the same source address.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -166,8 +166,8 @@ pub struct Config {
     /// Peer addresses whose nodes may confirm the keys of members.
     pub trusted_peers: Vec<String>,
     pub listen: Vec<(Listener, SocketAddr)>,
-    /// The addresses of the doors and the admin port that are enabled by default and not explicitly. If such a port is in
-    /// use, the node starts without that door.
+    /// The addresses of listeners that are enabled only by default. If such a port is in use, the node starts without that
+    /// listener.
     pub optional_listeners: Vec<SocketAddr>,
     /// The Unix socket paths on which doors also listen.
     pub listen_unix: Vec<(Listener, PathBuf)>,
@@ -222,21 +222,20 @@ impl Args {
     fn check_peer_secret(
         &self,
         address: Option<SocketAddr>,
-        tls: bool,
+        has_tls: bool,
     ) -> Result<Option<(PathBuf, bool)>, ConfigError> {
-        match (&self.peer_secret, address) {
-            _ if tls => Ok(None), // Certificates already authenticate the peers.
-            (Some(file), _) => Ok(Some((file.clone(), self.peer_secret_optional.unwrap_or(false)))),
-            (None, Some(address)) if !address.ip().is_loopback() => Err(config_error(
-                "peer-secret",
-                format!(
-                    "{address} can be reached from other hosts, and an attacker who poses as a member there can destroy this \
-                     cluster; give all members the same secret (`openssl rand -hex 32 >FILE`, --peer-secret FILE) or \
-                     certificates (--tls-cert)"
-                ),
-            )),
-            (None, _) => Ok(None),
+        if has_tls {
+            return Ok(None); // Certificates already authenticate the peers.
         }
+        if let Some(address) = address.filter(|address| !address.ip().is_loopback() && self.peer_secret.is_none()) {
+            let reason = format!(
+                "{address} can be reached from other hosts, and an attacker who poses as a member there can destroy this \
+                 cluster; give all members the same secret (`openssl rand -hex 32 >FILE`, --peer-secret FILE) or \
+                 certificates (--tls-cert)"
+            );
+            return Err(config_error("peer-secret", reason));
+        }
+        Ok(self.peer_secret.clone().map(|file| (file, self.peer_secret_optional.unwrap_or(false))))
     }
 
     /// Validates the `move-*` keys.
@@ -244,17 +243,12 @@ impl Args {
         let client_cert = match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
             (None, None, _) => None,
             (Some(cert), Some(key), Some(_)) => Some((cert, key)),
-            _ => {
-                return Err(config_error("move-tls-cert", "give it together with move-tls-key and move-tls-ca"));
-            }
+            _ => return Err(config_error("move-tls-cert", "give it together with move-tls-key and move-tls-ca")),
         };
-        let (servers, tls) = (self.move_servers.as_deref().unwrap_or_default(), self.move_tls_ca.clone());
+        let (servers, user_file) = (self.move_servers.as_deref().unwrap_or_default(), self.move_user.clone());
+        let tls = self.move_tls_ca.clone().map(|ca| (ca, client_cert));
         let source = quorate_mover::Config::new(self.move_from.as_deref(), servers, tls.is_some())?;
-        Ok(source.map(|source| MoveConfig {
-            source,
-            user_file: self.move_user.clone(),
-            tls: tls.map(|ca| (ca, client_cert)),
-        }))
+        Ok(source.map(|source| MoveConfig { source, user_file, tls }))
     }
 
     /// Derives the permissions for an admin port that listens on `admin`.
@@ -302,23 +296,16 @@ impl Args {
         }
         let cluster = self.cluster.as_deref().map(parse_cluster_id).transpose()?;
         if members.len() > 1 && cluster.is_none() {
-            return Err(config_error(
-                "cluster",
-                "several members need a cluster id of 32 hexadecimal digits, the same on every node; generate one with \
-                 `openssl rand -hex 16`",
-            ));
+            let reason = "several members need a cluster id of 32 hexadecimal digits, the same on every node; generate one with \
+                 `openssl rand -hex 16`";
+            return Err(config_error("cluster", reason));
         }
         let admin = self.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
         let tls = self.tls()?;
         let permissions = self.permissions(admin, tls.as_ref().map(|(_, clients)| *clients))?;
         let data_dir = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
-        let node_settings = NodeSettings {
-            id: NodeId(node),
-            data_dir: &data_dir,
-            peer,
-            has_tls: tls.is_some(),
-            doors: &self.doors.per_door(),
-        };
+        let (has_tls, door_args) = (tls.is_some(), self.doors.per_door());
+        let node_settings = NodeSettings { id: NodeId(node), data_dir: &data_dir, peer, has_tls, doors: &door_args };
         let (mut listen, doors) = self.doors.validate(&node_settings)?;
         listen.extend(peer.map(|address| (Listener::PEERS, address)));
         let peer_secret = self.check_peer_secret(peer, tls.is_some())?;
@@ -332,16 +319,13 @@ impl Args {
                 Some(TlsMode::ClientAuth) => requires_cert,
             };
             let exposed = listen.iter().filter(|(listener, _)| !is_protected(listener)).map(|(_, address)| address);
-            let public_address =
-                exposed.chain(tls.is_none().then_some(&admin)).find(|address| !address.ip().is_loopback());
-            if let Some(public_address) = public_address {
-                return Err(config_error(
-                    "plaintext",
-                    format!(
-                        "{public_address} can be reached from other hosts, without TLS or by clients without certificates; give \
-                         --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, or pass --plaintext"
-                    ),
-                ));
+            let mut exposed = exposed.chain(tls.is_none().then_some(&admin));
+            if let Some(address) = exposed.find(|address| !address.ip().is_loopback()) {
+                let reason = format!(
+                    "{address} can be reached from other hosts, without TLS or by clients without certificates; give \
+                     --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, or pass --plaintext"
+                );
+                return Err(config_error("plaintext", reason));
             }
         }
         let cores = self.cores.unwrap_or(online_cores);
@@ -360,12 +344,13 @@ impl Args {
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let election_timeout = self.election_timeout_ms.unwrap_or(900);
         if heartbeat == 0 || election_timeout < 3 * heartbeat {
-            return Err(config_error(
-                "election-timeout-ms",
-                format!(
-                    "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late packet would depose the leader"
-                ),
-            ));
+            let reason = format!(
+                "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late packet would depose the leader"
+            );
+            return Err(config_error("election-timeout-ms", reason));
+        }
+        if self.runtime == Some(Runtime::Glommio) && !cfg!(feature = "glommio") {
+            return Err(config_error("runtime", NO_GLOMMIO));
         }
         let log = self.log.as_deref().unwrap_or("info");
         Ok(Config {
@@ -388,12 +373,7 @@ impl Args {
             tls,
             host_tls: None,
             loops: layout::layout(cores, online_cores, self.pin.unwrap_or_default()),
-            runtime: match self.runtime {
-                Some(Runtime::Glommio) if !cfg!(feature = "glommio") => {
-                    return Err(config_error("runtime", NO_GLOMMIO));
-                }
-                runtime => runtime,
-            },
+            runtime: self.runtime,
             connections_max: self.max_connections,
             kv_auto_compact: self.kv_auto_compact.unwrap_or(true),
             heartbeat: Nanos::from_millis(heartbeat),
@@ -412,9 +392,8 @@ impl Args {
 fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError> {
     let mut members = Vec::new();
     for text in specs {
-        let parsed = text.split_once('=').and_then(|(id, address)| {
-            Some((id.parse().ok()?, Some(address).filter(|address| Member::is_valid_address(address))?.to_owned()))
-        });
+        let parsed = text.split_once('=').filter(|(_, address)| Member::is_valid_address(address));
+        let parsed = parsed.and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
         let Some((id @ 1.., address)) = parsed else {
             return Err(config_error("members", format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400")));
         };

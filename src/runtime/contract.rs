@@ -12,6 +12,7 @@ use quorate_base::{Block, ConnId, Index, Nanos, Rng};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::channel::{Rx, Tx, channel_with_waker};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
+use testkit::{TIMEOUT, wait_for, wait_until};
 
 use crate::config::Runtime;
 use crate::{DataDir, LoopSetup, LoopWaker, run};
@@ -28,9 +29,6 @@ const RUNTIMES: [Runtime; 2 + cfg!(feature = "glommio") as usize] = [
     Runtime::Glommio,
 ];
 
-/// A generous timeout, which only a failing test reaches.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The events that a test checks, in order.
 #[derive(Clone, Default)]
 struct EventLog(Arc<Mutex<Vec<String>>>);
@@ -46,11 +44,9 @@ impl EventLog {
 
     /// Waits until `count` lines begin with `prefix`.
     fn wait_for(&self, count: usize, prefix: &str) {
-        let started_at = Instant::now();
-        while self.lines().iter().filter(|line| line.starts_with(prefix)).count() < count {
-            assert!(started_at.elapsed() < TIMEOUT, "not {count} times {prefix:?}: {:?}", self.lines());
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let is_logged = || self.lines().iter().filter(|line| line.starts_with(prefix)).count() >= count;
+        let result = testkit::poll_until(TIMEOUT, || is_logged().then_some(()));
+        assert!(result.is_some(), "not {count} times {prefix:?}: {:?}", self.lines());
     }
 }
 
@@ -68,7 +64,7 @@ const SILENT: Listener = Listener { door: 0, index: 3 };
 struct TestStage {
     conns: BTreeMap<ConnId, Connection>,
     dials: Vec<SocketAddr>,
-    /// Dialled when a peer sends something.
+    /// The address that the stage dials when it first receives bytes from a peer.
     dial_on_peer_data: Option<SocketAddr>,
     /// Disk operations, executed one after the other.
     script: Vec<DiskOp>,
@@ -76,7 +72,7 @@ struct TestStage {
     pending_ops: usize,
     inbox: Option<Rx<u32>>,
     /// The deadline of a one-shot timer.
-    alarm: Option<Nanos>,
+    timer: Option<Nanos>,
     log: EventLog,
     is_stopping: bool,
     /// The client for which a datagram was sent to another server.
@@ -213,13 +209,13 @@ impl StageGroup for TestStage {
             self.run_next_op(ports);
         }
         while let Some(n) = self.inbox.as_mut().and_then(Rx::try_recv) {
-            self.log.push(format!("parcel {n}"));
+            self.log.push(format!("message {n}"));
         }
-        if self.alarm.is_some_and(|time| time <= now) {
-            self.alarm = None;
-            self.log.push("alarm");
+        if self.timer.is_some_and(|time| time <= now) {
+            self.timer = None;
+            self.log.push("timer");
         }
-        let mut deadline = self.alarm.unwrap_or(Nanos::MAX);
+        let mut deadline = self.timer.unwrap_or(Nanos::MAX);
         for conn in self.conns.keys().copied().collect::<Vec<_>>() {
             let state = self.conns.get_mut(&conn).unwrap();
             match state.resume_at {
@@ -270,24 +266,16 @@ struct Harness {
 fn start_harness(runtime: Runtime, stage: TestStage, configure: impl FnOnce(&mut LoopSetup)) -> Harness {
     let waker = LoopWaker::new().unwrap();
     let mut setup = LoopSetup::new(waker.clone());
-    let mut addresses = Vec::new();
-    for listener_id in [ECHO, PAUSING, CLOSING, SILENT] {
+    let [echo, pausing, closing, silent] = [ECHO, PAUSING, CLOSING, SILENT].map(|listener_id| {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        addresses.push(listener.local_addr().unwrap());
+        let address = listener.local_addr().unwrap();
         setup.listeners.push((listener_id, listener));
-    }
+        address
+    });
     configure(&mut setup);
     let log = stage.log.clone();
     let thread = std::thread::spawn(move || run(runtime, setup, stage).unwrap());
-    Harness {
-        waker,
-        echo: addresses[0],
-        pausing: addresses[1],
-        closing: addresses[2],
-        silent: addresses[3],
-        log,
-        thread,
-    }
+    Harness { waker, echo, pausing, closing, silent, log, thread }
 }
 
 impl Harness {
@@ -322,15 +310,10 @@ fn round_trip(address: SocketAddr, bytes: &[u8]) {
 
 /// Returns a connection that the stage serves. Retries because the slots of earlier connections may not be free yet.
 fn connect_until_served(address: SocketAddr) -> TcpStream {
-    let started_at = Instant::now();
-    loop {
+    wait_for("a connection that is not rejected", || {
         let mut stream = connect(address);
-        if stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).is_ok() {
-            return stream;
-        }
-        assert!(started_at.elapsed() < TIMEOUT, "every connection is rejected");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+        stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).ok().map(|()| stream)
+    })
 }
 
 #[test]
@@ -416,10 +399,7 @@ fn a_connection_closes_right_after_a_short_final_message() {
             started_at.elapsed()
         };
         // If the close waited for another event, every attempt would be slow. Several attempts allow for a busy machine.
-        let started_at = Instant::now();
-        while time_close() >= Duration::from_millis(4) {
-            assert!(started_at.elapsed() < TIMEOUT, "the close waits for another event");
-        }
+        wait_until("a close does not wait for another event", || time_close() < Duration::from_millis(4));
         harness.stop();
     }
 }
@@ -459,14 +439,11 @@ fn reused_slots_get_new_ids() {
 fn a_full_table_rejects_connections_and_recovers() {
     for runtime in RUNTIMES {
         let harness = start_harness(runtime, TestStage::default(), |setup| setup.connections_max = 2);
-        let first = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
+        let admitted = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
         let mut third = connect(harness.echo);
         let result = third.read(&mut [0]).map_err(|error| error.kind());
-        assert!(
-            matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)),
-            "the third connection was accepted: {result:?}"
-        );
-        drop(first);
+        assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "a third client was accepted: {result:?}");
+        drop(admitted);
         connect_until_served(harness.echo);
         harness.stop();
     }
@@ -478,8 +455,8 @@ fn dials_distinguish_refused_from_lost() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let closed_port = testkit::free_port();
         // A listener with a full backlog ignores new connections, like an unreachable host.
-        let full = full_listener();
-        let dials = vec![listener.local_addr().unwrap(), closed_port, full.0];
+        let (unreachable_address, _listener, _backlog) = full_listener();
+        let dials = vec![listener.local_addr().unwrap(), closed_port, unreachable_address];
         let stage = TestStage { dials, ..TestStage::default() };
         let harness = start_harness(runtime, stage, |setup| setup.dial_timeout = Nanos::from_millis(300));
         let (mut accepted, _) = listener.accept().unwrap();
@@ -496,14 +473,10 @@ fn dials_distinguish_refused_from_lost() {
 
 fn full_listener() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    // SAFETY: no pointers; listening again only changes the length of the queue.
-    unsafe { libc::listen(std::os::fd::AsRawFd::as_raw_fd(&listener), 0) };
+    rustix::net::listen(&listener, 0).unwrap(); // Listening again only shortens the backlog.
     let address = listener.local_addr().unwrap();
-    let mut queued = Vec::new();
-    while let Ok(stream) = TcpStream::connect_timeout(&address, Duration::from_millis(100)) {
-        queued.push(stream);
-    }
-    (address, listener, queued)
+    let connect = || TcpStream::connect_timeout(&address, Duration::from_millis(100)).ok();
+    (address, listener, std::iter::from_fn(connect).collect())
 }
 
 #[test]
@@ -524,27 +497,23 @@ fn messages_and_deadlines_wake_the_loop() {
     for runtime in RUNTIMES {
         let waker = LoopWaker::new().unwrap();
         let (mut tx, rx): (Tx<u32>, Rx<u32>) = channel_with_waker(1024, waker.clone());
-        let alarm = Some(crate::now().plus(Nanos::from_millis(200)));
-        let stage = TestStage { inbox: Some(rx), alarm, ..TestStage::default() };
+        let timer = Some(crate::now().plus(Nanos::from_millis(200)));
+        let stage = TestStage { inbox: Some(rx), timer, ..TestStage::default() };
         let log = stage.log.clone();
         let mut setup = LoopSetup::new(waker.clone());
         setup.buffer_count = 2;
         let thread = std::thread::spawn(move || run(runtime, setup, stage).unwrap());
         for n in 0..500 {
             tx.send(n);
-            let sent_at = Instant::now();
             if n % 10 == 0 {
-                while tx.free_slots() < 1024 {
-                    assert!(sent_at.elapsed() < TIMEOUT, "message {n} did not wake the loop");
-                    std::thread::yield_now();
-                }
+                wait_until("a message wakes the loop", || tx.free_slots() == 1024);
             }
         }
-        log.wait_for(1, "alarm");
+        log.wait_for(1, "timer");
         waker.stop();
         thread.join().unwrap();
         let log = log.lines();
-        assert_eq!(log.iter().filter(|line| line.starts_with("parcel")).count(), 500);
-        assert_eq!(log.iter().filter(|line| *line == "alarm").count(), 1);
+        assert_eq!(log.iter().filter(|line| line.starts_with("message")).count(), 500);
+        assert_eq!(log.iter().filter(|line| *line == "timer").count(), 1);
     }
 }

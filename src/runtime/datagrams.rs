@@ -2,7 +2,7 @@
 
 use std::io;
 use std::mem::zeroed;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::UdpSocket;
 use std::os::fd::{AsRawFd, RawFd};
 use std::ptr::null_mut;
 
@@ -70,11 +70,7 @@ impl DatagramSockets {
         let index = match existing {
             Some(index) => index,
             None => {
-                let unspecified = match first.remote.is_ipv4() {
-                    true => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-                    false => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-                };
-                self.sockets.push((listener, UdpSocket::bind((unspecified, 0))?));
+                self.sockets.push((listener, crate::socket::bind_udp_for(first.remote)?));
                 self.sockets.len() - 1
             }
         };
@@ -116,7 +112,8 @@ impl MessageBatch {
     }
 
     fn add(&mut self, remote: RawAddr, local: LocalAddr, data: *mut u8, length: usize) {
-        (self.remote[self.count], self.local[self.count]) = (remote, local);
+        self.remote[self.count] = remote;
+        self.local[self.count] = local;
         self.iovecs[self.count] = libc::iovec { iov_base: data.cast(), iov_len: length };
         self.count += 1;
     }
@@ -127,7 +124,8 @@ impl MessageBatch {
             let header = &mut self.headers[position].msg_hdr;
             self.remote[position].attach_to(header);
             self.local[position].attach_to(header);
-            (header.msg_iov, header.msg_iovlen) = (&mut self.iovecs[position], 1);
+            header.msg_iov = &mut self.iovecs[position];
+            header.msg_iovlen = 1;
         }
         &mut self.headers[..self.count]
     }

@@ -30,8 +30,8 @@ const FILL_CHUNK_BYTES: usize = 256 << 10;
 /// The write size for zero-filling when no other writes are in flight.
 const FAST_FILL_CHUNK_BYTES: usize = 4 << 20;
 
-/// A removed file is truncated in steps of this size, with a pause after each. Freed at once, a snapshot of a gigabyte delayed
-/// every log write on its disk by 20 to 60 ms where the file system trims freed blocks (ext4 with `discard`).
+/// A removed file is truncated in steps of this size, with a pause after each. On a file system that trims freed blocks (ext4 with
+/// `discard`), freeing a gigabyte at once delays every log write on the disk by 20 to 60 ms.
 const SHRINK_STEP_BYTES: u64 = 16 << 20;
 const SHRINK_PAUSE: Duration = Duration::from_millis(50);
 
@@ -70,25 +70,14 @@ impl DataDir {
         let open_error = |error| DirError::Open { dir: path.to_owned(), error };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(open_error)?;
         fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(open_error)?;
-        let mut lock = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path.join(LOCK_FILE))
-            .map_err(open_error)?;
+        let mut lock = private_options().read(true).open(path.join(LOCK_FILE)).map_err(open_error)?;
         take_lock(&mut lock, true, path)?;
         lock.set_len(0).map_err(open_error)?;
         // The process id serves only the error message of another process that finds the directory locked. A full file system
         // must not prevent the start, so ignore that error.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
-        let dir = DataDir {
-            path: path.to_owned(),
-            handle: File::open(path).map_err(open_error)?,
-            read_only: false,
-            _lock: Some(lock),
-        };
+        let handle = File::open(path).map_err(open_error)?;
+        let dir = DataDir { path: path.to_owned(), handle, read_only: false, _lock: Some(lock) };
         for dir_entry in fs::read_dir(path).map_err(open_error)? {
             let path = dir_entry.map_err(open_error)?.path();
             if path.extension().is_some_and(|e| e == &TEMP_SUFFIX[1..]) {
@@ -258,7 +247,7 @@ impl DataDir {
 
     /// Reserves space for the first snapshot, in case other programs fill the file system.
     pub fn create_spare(&self) -> io::Result<()> {
-        let spare = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(self.spare_path())?;
+        let spare = private_options().open(self.spare_path())?;
         reserve_space(&spare, 0);
         self.sync()
     }
@@ -273,13 +262,7 @@ impl DataDir {
 
     fn write_zeroed(&self, file: ports::File, len: u64, is_throttled: bool) -> io::Result<()> {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
-        let out = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .custom_flags(libc::O_DIRECT)
-            .open(&temp_path)?;
+        let out = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&temp_path)?;
         late_writes::lock_for_writing(&out)?;
         let chunk_bytes = if is_throttled { FILL_CHUNK_BYTES } else { FAST_FILL_CHUNK_BYTES };
         let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
@@ -316,19 +299,15 @@ impl DataDir {
     fn probe_direct_io(&self) -> Result<(), DirError> {
         let path = self.path.join(format!("probe{TEMP_SUFFIX}"));
         let probe = || {
-            let out =
-                OpenOptions::new().write(true).create(true).truncate(true).custom_flags(libc::O_DIRECT).open(&path)?;
+            let out = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&path)?;
             out.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full)
         };
         let result = probe();
         let _ = fs::remove_file(&path);
-        match result {
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                Err(DirError::DirectIoUnsupported { dir: self.path.clone(), error })
-            }
-            Err(error) => Err(DirError::Open { dir: self.path.clone(), error }),
-            Ok(()) => Ok(()),
-        }
+        result.map_err(|error| match error.raw_os_error() {
+            Some(libc::EINVAL) => DirError::DirectIoUnsupported { dir: self.path.clone(), error },
+            _ => DirError::Open { dir: self.path.clone(), error },
+        })
     }
 }
 
@@ -352,18 +331,14 @@ impl ShrinkingFile {
     pub fn shrink_step(&mut self) -> Result<bool, DiskFault> {
         let mut attempt = || {
             match self.target_len {
-                None if self.current_len <= SHRINK_STEP_BYTES => {
-                    return fs::remove_file(&self.path).map(|()| false);
-                }
+                None if self.current_len <= SHRINK_STEP_BYTES => return fs::remove_file(&self.path).map(|()| false),
                 Some(target_len) if self.current_len <= target_len => {
                     reserve_space(&self.handle, target_len);
                     return Ok(false);
                 }
-                _ => {
-                    self.current_len =
-                        self.current_len.saturating_sub(SHRINK_STEP_BYTES).max(self.target_len.unwrap_or(0))
-                }
+                _ => {}
             }
+            self.current_len = self.current_len.saturating_sub(SHRINK_STEP_BYTES).max(self.target_len.unwrap_or(0));
             self.handle.set_len(self.current_len)?;
             self.handle.sync_all()?;
             std::thread::sleep(SHRINK_PAUSE);
@@ -371,6 +346,13 @@ impl ShrinkingFile {
         };
         attempt().map_err(|e| disk_fault("removal", self.file, self.current_len, e))
     }
+}
+
+/// Returns options that open a file for writing. A missing file is created, and only its owner may access it.
+pub fn private_options() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).mode(0o600);
+    options
 }
 
 pub fn disk_fault(operation: &'static str, file: ports::File, offset: u64, error: io::Error) -> DiskFault {
@@ -488,14 +470,8 @@ mod tests {
 
     #[test]
     fn file_names_round_trip() {
-        let index = Index(1 << 40);
-        for file in [
-            ports::File::Superblock,
-            ports::File::Segment(7),
-            ports::File::Pages(7),
-            ports::File::Snapshot(index),
-            ports::File::AltSnapshot(index),
-        ] {
+        use ports::File::{AltSnapshot, Pages, Segment, Snapshot, Superblock};
+        for file in [Superblock, Segment(7), Pages(7), Snapshot(Index(1 << 40)), AltSnapshot(Index(1 << 40))] {
             assert_eq!(parse_file_name(&file.to_string()), Some(file));
         }
         for name in ["lock", "segment-7", "segment-00007.new", "snapshot-x", "superb", "-"] {

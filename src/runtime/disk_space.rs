@@ -13,7 +13,7 @@ use quorate_journal::{DiskSpace, LimitTooSmall, Params, superblock};
 use quorate_pipeline::volume::VolumeStats;
 
 use crate::config::Config;
-use crate::start::StartError;
+use crate::start_error::StartError;
 
 /// Bounds for the space reserved for other programs and the file system itself, which is 1/32 of the file system's size.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;
@@ -36,11 +36,8 @@ fn available_bytes(dir: &Path, used: u64) -> io::Result<u64> {
 
 /// Returns the space allocated to the node's own files. Other files in the directory are not counted.
 fn used_bytes(dir: &Path) -> u64 {
-    let is_node_file = |name: &[u8]| {
-        ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"]
-            .iter()
-            .any(|prefix| name.starts_with(prefix.as_bytes()))
-    };
+    let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
+    let is_node_file = |name: &[u8]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let files = files.filter(|file| is_node_file(file.file_name().as_bytes()));
     files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
@@ -65,7 +62,7 @@ pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> 
     let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
     // Use the default segment size if the superblock is unreadable. Opening the directory reports that error later.
     let segment_bytes = superblock::choose_newest(&superblock::read(disk))
-        .map_or(default_segment_bytes(), |superblock| superblock.segment_bytes);
+        .map_or(Params::default().segment_bytes, |superblock| superblock.segment_bytes);
     let min_limit = DiskSpace::min_disk_limit(segment_bytes);
     if let Some(configured) = config.disk_limit.filter(|configured| *configured < min_limit) {
         return Err(too_small_error(config, configured, LimitTooSmall { required_bytes: min_limit }));
@@ -82,11 +79,8 @@ pub fn watch(config: &Config, params: Params, volume: Arc<VolumeStats>) -> io::R
         volume.disk_limit.set(limit);
         volume.used_bytes.set(used);
         volume.state_limit.set(DiskSpace::state_limit_for(limit, &params));
-        volume.sole_voter_state_limit.set(DiskSpace::single_node_state_limit(
-            limit,
-            &params,
-            volume.checkpoints.memory_budget_bytes.read(),
-        ));
+        let memory_budget = volume.checkpoints.memory_budget_bytes.read();
+        volume.sole_voter_state_limit.set(DiskSpace::single_node_state_limit(limit, &params, memory_budget));
     };
     refresh();
     crate::threads::spawn("disk-space", move || {
@@ -99,23 +93,11 @@ pub fn watch(config: &Config, params: Params, volume: Arc<VolumeStats>) -> io::R
     Ok(())
 }
 
-fn default_segment_bytes() -> u64 {
-    Params::default().segment_bytes
-}
-
 pub fn measure_error(config: &Config, error: io::Error) -> StartError {
     StartError::FreeSpace { dir: config.data_dir.display().to_string(), error }
 }
 
-fn too_small_error(
-    config: &Config,
-    available: u64,
-    LimitTooSmall { required_bytes: required }: LimitTooSmall,
-) -> StartError {
-    let (available, required) = (available >> 20, required.div_ceil(1 << 20));
-    StartError::DiskTooSmall {
-        dir: config.data_dir.display().to_string(),
-        available_mib: available,
-        required_mib: required,
-    }
+fn too_small_error(config: &Config, available_bytes: u64, error: LimitTooSmall) -> StartError {
+    let (available_mib, required_mib) = (available_bytes >> 20, error.required_bytes.div_ceil(1 << 20));
+    StartError::DiskTooSmall { dir: config.data_dir.display().to_string(), available_mib, required_mib }
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use quorate_base::ports::{CloseReason, Datagrams, DiskEvent, Listener, NetEvent, Turn};
+use quorate_base::ports::{CloseReason, Datagrams, DiskEvent, Listener, NetEvent};
 use quorate_base::{ConnId, Nanos};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
@@ -20,24 +20,17 @@ use sockets::{Phase, SocketTable};
 
 use crate::clock;
 use crate::datagrams::DatagramSockets;
-use crate::file_worker::FileWorker;
 use crate::kernel::{BufferPool, Completion, Kernel, OpenFn, RequestKind};
 use crate::link_monitor::LinkMonitor;
-use crate::round::RoundTimer;
+use crate::round::{RoundTimer, SHUTDOWN_TIMEOUT};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
-
-/// The maximum number of turns in a row before the loop polls for events.
-const TURNS_PER_ROUND: usize = 8;
 
 /// After this many consecutive rounds with only keep-alives, the loop coalesces events. Thousands of idle clients then cost a few
 /// hundred rounds per second. Requests and timers are delayed by at most `COALESCE_DELAY`.
 const QUIET_ROUNDS: u32 = 16;
 const COALESCE_DELAY: Nanos = Nanos(4_000_000);
 const COALESCE_EVENTS_MAX: usize = 64;
-
-/// The time limit for pending sends and disk operations after the stage group has finished.
-const SHUTDOWN_TIMEOUT: Nanos = Nanos(500_000_000);
 
 /// An event that did not come from the kernel.
 enum LocalEvent {
@@ -96,10 +89,7 @@ pub fn run<S: StageGroup>(open_kernel: OpenFn, setup: LoopSetup, mut stage_group
 impl EventLoop {
     fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<(BufferPool, EventLoop)> {
         let (buffers, kernel) = open_kernel(&setup)?;
-        let files = match setup.dir {
-            Some(dir) => Some(disk::DiskState::new(dir.clone(), FileWorker::start(dir, setup.waker.clone())?)),
-            None => None,
-        };
+        let files = setup.dir.map(|dir| disk::DiskState::new(dir, setup.waker.clone())).transpose()?;
         setup.counters.connections_max.set(setup.connections_max as u64);
         let mut event_loop = EventLoop {
             kernel,
@@ -140,13 +130,7 @@ impl EventLoop {
                 is_stopping = true;
                 stage_group.on_stop(now);
             }
-            let mut turn = Turn::IDLE;
-            for _ in 0..TURNS_PER_ROUND {
-                turn = stage_group.turn(now, self);
-                if !turn.has_more_work || round.is_over() {
-                    break;
-                }
-            }
+            let turn = round.run_turns(stage_group, self);
             self.start_writes();
             round.end(&self.counters, stage_group);
             if stage_group.is_done() {
@@ -222,7 +206,7 @@ impl EventLoop {
         loop {
             self.waker.mark_awake();
             self.process_events(&mut completions, buffers, stage_group);
-            let is_sending = self.sockets.iter().any(|(_, socket)| socket.is_sending && socket.phase != Phase::Dead);
+            let is_sending = self.sockets.iter().any(|socket| socket.is_sending && socket.phase != Phase::Dead);
             let remaining = deadline.since(clock::now());
             if remaining.0 == 0 || !is_sending && self.disk_pending == 0 {
                 break;

@@ -6,7 +6,7 @@ use quorate_journal::OpenError;
 use quorate_journal::snapshot::SnapshotFileError;
 
 use crate::dir::DirError;
-use crate::start::StartError;
+use crate::start_error::StartError;
 
 /// The exit status of a node that has failed. A service manager should restart the node only after `Failure`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

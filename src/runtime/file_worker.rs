@@ -13,7 +13,7 @@ use quorate_pipeline::channel::ChannelWaker;
 use crate::dir::{DataDir, ShrinkingFile};
 use crate::waker::LoopWaker;
 
-enum Job {
+pub enum Job {
     Create { token: u64, file: File, len: u64 },
     Truncate { token: u64, file: File, len: u64 },
     Remove { token: u64, file: File },
@@ -33,63 +33,14 @@ impl FileWorker {
         let (jobs, job_receiver) = channel();
         let (result_sender, results) = channel();
         crate::threads::spawn("files", move || {
-            let mut shrinking: VecDeque<(u64, ShrinkingFile)> = VecDeque::new();
-            loop {
-                let job = match shrinking.is_empty() {
-                    true => job_receiver.recv().map_err(|_| TryRecvError::Disconnected),
-                    false => job_receiver.try_recv(),
-                };
-                let event = match job {
-                    Ok(Job::Create { token, file, len }) => DiskEvent::Created { token, result: dir.create(file, len) },
-                    Ok(Job::Truncate { token, file, len }) => match dir.begin_truncate(file, len) {
-                        Ok(Some(target)) => {
-                            shrinking.push_back((token, target));
-                            continue;
-                        }
-                        result => DiskEvent::Written { token, result: result.map(|_| ()) },
-                    },
-                    Ok(Job::Remove { token, file }) => match dir.begin_remove(file) {
-                        Ok(Some(target)) => {
-                            shrinking.push_back((token, target));
-                            continue;
-                        }
-                        result => DiskEvent::Removed { token, result: result.map(|_| ()) },
-                    },
-                    Err(TryRecvError::Empty) => {
-                        let (token, target) =
-                            shrinking.front_mut().expect("`try_recv` is used only while a file is shrinking");
-                        let (token, has_more) = (*token, target.shrink_step());
-                        if has_more == Ok(true) {
-                            continue;
-                        }
-                        let (result, is_truncation) = (has_more.map(|_| ()), target.is_truncation());
-                        shrinking.pop_front();
-                        match is_truncation {
-                            true => DiskEvent::Written { token, result },
-                            false => DiskEvent::Removed { token, result },
-                        }
-                    }
-                    Err(TryRecvError::Disconnected) => return, // The loop has ended.
-                };
-                if result_sender.send(event).is_err() {
-                    return;
-                }
+            let mut shrinking = VecDeque::new();
+            while let Some(event) = next_event(&dir, &job_receiver, &mut shrinking)
+                && result_sender.send(event).is_ok()
+            {
                 waker.wake();
             }
         })?;
         Ok(FileWorker { jobs, results, pending: 0 })
-    }
-
-    pub fn create(&mut self, token: u64, file: File, len: u64) {
-        self.push(Job::Create { token, file, len });
-    }
-
-    pub fn truncate(&mut self, token: u64, file: File, len: u64) {
-        self.push(Job::Truncate { token, file, len });
-    }
-
-    pub fn remove(&mut self, token: u64, file: File) {
-        self.push(Job::Remove { token, file });
     }
 
     /// Returns the result of a finished job, if there is one.
@@ -102,8 +53,45 @@ impl FileWorker {
         Some(event)
     }
 
-    fn push(&mut self, job: Job) {
+    pub fn submit(&mut self, job: Job) {
         self.pending += 1;
         assert!(self.jobs.send(job).is_ok(), "the file thread outlives its event loop");
+    }
+}
+
+/// Works until a job is complete, and returns its result. Returns `None` once the event loop has ended. `shrinking` holds the
+/// unfinished truncations and removals with their tokens.
+fn next_event(
+    dir: &DataDir,
+    jobs: &Receiver<Job>,
+    shrinking: &mut VecDeque<(u64, ShrinkingFile)>,
+) -> Option<DiskEvent> {
+    loop {
+        let job = if shrinking.is_empty() { Ok(jobs.recv().ok()?) } else { jobs.try_recv() };
+        match job {
+            Ok(Job::Create { token, file, len }) => {
+                return Some(DiskEvent::Created { token, result: dir.create(file, len) });
+            }
+            Ok(Job::Truncate { token, file, len }) => match dir.begin_truncate(file, len) {
+                Ok(Some(file)) => shrinking.push_back((token, file)),
+                result => return Some(DiskEvent::Written { token, result: result.map(drop) }),
+            },
+            Ok(Job::Remove { token, file }) => match dir.begin_remove(file) {
+                Ok(Some(file)) => shrinking.push_back((token, file)),
+                result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),
+            },
+            Err(TryRecvError::Empty) => {
+                let (token, mut file) =
+                    shrinking.pop_front().expect("`try_recv` is used only while a file is shrinking");
+                match file.shrink_step() {
+                    Ok(true) => shrinking.push_front((token, file)),
+                    result if file.is_truncation() => {
+                        return Some(DiskEvent::Written { token, result: result.map(drop) });
+                    }
+                    result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),
+                }
+            }
+            Err(TryRecvError::Disconnected) => return None,
+        }
     }
 }

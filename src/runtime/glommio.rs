@@ -22,7 +22,7 @@ use ::glommio::io::{DmaFile, OpenOptions};
 use ::glommio::net::{TcpListener as Listener, TcpStream, UdpSocket};
 use ::glommio::{LocalExecutorBuilder, Placement, spawn_local, timer};
 use futures_lite::{AsyncRead, AsyncWrite, FutureExt, future};
-use quorate_base::ports::{self, CloseReason, Datagrams, DiskEvent, File, Net, NetEvent, Turn};
+use quorate_base::ports::{self, CloseReason, Datagrams, DiskEvent, File, Net, NetEvent};
 use quorate_base::{ConnId, Nanos};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
@@ -32,16 +32,15 @@ use crate::datagrams::DatagramSockets;
 use crate::dir::DataDir;
 use crate::file_worker::FileWorker;
 use crate::link_monitor::LinkMonitor;
-use crate::round::RoundTimer;
+use crate::round::{RoundTimer, SHUTDOWN_TIMEOUT};
 use crate::setup::{LoopSetup, PEERS_MAX};
+use crate::socket::close_reason;
 use crate::waker::LoopWaker;
 use crate::{clock, late_writes, socket};
 
 const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
-const TURNS_PER_ROUND: usize = 8;
-const LINGER: Duration = Duration::from_secs(2);
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const LINGER: Duration = Duration::from_nanos(socket::LINGER.0);
+const ACCEPT_BACKOFF: Duration = Duration::from_nanos(socket::ACCEPT_BACKOFF.0);
 
 /// The size of the executor's registered buffers for direct I/O.
 const IO_MEMORY: usize = 1 << 20;
@@ -195,13 +194,7 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
             is_stopping = true;
             stage_group.on_stop(now);
         }
-        let mut turn = Turn::IDLE;
-        for _ in 0..TURNS_PER_ROUND {
-            turn = stage_group.turn(now, &mut ports);
-            if !turn.has_more_work || round.is_over() {
-                break;
-            }
-        }
+        let turn = round.run_turns(&mut stage_group, &mut ports);
         round.end(&ports.counters, &stage_group);
         if stage_group.is_done() {
             break;
@@ -216,7 +209,7 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
             ports.counters.sleeps.add(1);
         }
     }
-    let deadline = clock::now().plus(Nanos(SHUTDOWN_TIMEOUT.as_nanos() as u64));
+    let deadline = clock::now().plus(SHUTDOWN_TIMEOUT);
     while clock::now() < deadline
         && (ports.disk_pending.get() > 0 || ports.connections.values().any(|connection| connection.is_sending.get()))
     {
@@ -295,16 +288,6 @@ async fn receive(connection: Rc<Connection>, queue: Rc<EventQueue>) {
     queue.push(Event::Closed(connection, reason));
 }
 
-/// Maps an error to a `CloseReason`. A reset or broken pipe counts as a close, because the remote kernel reports that the socket
-/// is gone.
-fn close_reason(error: &io::Error) -> CloseReason {
-    match error.kind() {
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => CloseReason::Closed,
-        io::ErrorKind::ConnectionRefused => CloseReason::Refused,
-        _ => CloseReason::Broken,
-    }
-}
-
 impl Ports for Executor {
     fn wall_ms(&self) -> u64 {
         clock::wall_ms()
@@ -340,11 +323,8 @@ impl Executor {
                         self.clients.insert(conn, from.ip());
                     }
                     self.counters.accepted.add(1);
-                    stage_group.on_net(
-                        now,
-                        NetEvent::Accepted { conn, listener: listener_id, from, identity: None },
-                        self,
-                    );
+                    let event = NetEvent::Accepted { conn, listener: listener_id, from, identity: None };
+                    stage_group.on_net(now, event, self);
                 }
             }
             Event::Dialled(token, result) => {

@@ -88,7 +88,7 @@ impl Connector for Connected {
 struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
-    /// What remains of the limits.
+    /// The limits, reduced by the bytes that have been received so far.
     limits: Limits,
 }
 
@@ -134,7 +134,7 @@ impl Transport for SocketTransport {
             }
         };
         self.buffers.input_appended(length);
-        self.limits.received_bytes = self.limits.received_bytes.map(|left| left.saturating_sub(length));
+        self.limits.received_bytes = self.limits.received_bytes.map(|remaining| remaining.saturating_sub(length));
         Ok(length > 0)
     }
 
@@ -182,11 +182,8 @@ mod tests {
         let redirect = "HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 2\r\n\r\nhi";
         let long_header = vec![("X-Long".into(), "x".repeat(20_000))];
         for (method, body, length) in [("GET", "", None), ("POST", "", Some(0)), ("GET", "abc", Some(3))] {
-            let request = HttpRequest {
-                headers: long_header.clone(),
-                body: body.into(),
-                ..HttpRequest::new(method, "a:1", "/b?c")
-            };
+            let (headers, request) = (long_header.clone(), HttpRequest::new(method, "a:1", "/b?c"));
+            let request = HttpRequest { headers, body: body.into(), ..request };
             let (result, received) = exchange(&request, Limits::default(), redirect, "");
             assert_eq!(result.unwrap(), (302, b"hi".to_vec()));
             assert!(received.starts_with(&format!("{method} /b?c HTTP/1.1\r\n")), "{received}");
@@ -199,8 +196,8 @@ mod tests {
     #[test]
     fn an_endless_response_ends_at_a_limit() {
         let request = HttpRequest::new("GET", "a", "/");
-        let by_size = Limits { received_bytes: Some(100_000), deadline: None };
-        let (status, body) = exchange(&request, by_size, "HTTP/1.1 200 OK\r\n\r\n", "endless").0.unwrap();
+        let size_limit = Limits { received_bytes: Some(100_000), deadline: None };
+        let (status, body) = exchange(&request, size_limit, "HTTP/1.1 200 OK\r\n\r\n", "endless").0.unwrap();
         assert!(status == 200 && body.len() < 100_000 + INPUT_BYTES);
         for (start, filler) in [
             ("", "HTTP/1.1 100 Continue\r\n\r\n"),
@@ -208,12 +205,13 @@ mod tests {
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n", "Trailer: endless\r\n"),
             ("HTTP/1.1 200 OK\r\nX: \x7f\r\n\r\n", ""),
         ] {
-            let (result, _) = exchange(&request, by_size, start, filler);
+            let (result, _) = exchange(&request, size_limit, start, filler);
             assert!(!result.is_ok_and(|(_, body)| !body.is_empty()), "{start}{filler}");
         }
         for (start, filler) in [("", ""), ("", "HTTP/1.1 100 Continue\r\n\r\n"), ("HTTP/1.1 200 OK\r\n\r\n", "x")] {
-            let by_time = Limits { deadline: Some(Instant::now() + Duration::from_millis(50)), received_bytes: None };
-            let kind = exchange(&request, by_time, start, filler).0.unwrap_err().kind();
+            let time_limit =
+                Limits { deadline: Some(Instant::now() + Duration::from_millis(50)), received_bytes: None };
+            let kind = exchange(&request, time_limit, start, filler).0.unwrap_err().kind();
             assert!(matches!(kind, ErrorKind::TimedOut | ErrorKind::WouldBlock), "{start}{filler}: {kind}");
         }
     }

@@ -10,9 +10,9 @@ use quorate_journal::snapshot::{self, VerifiedSnapshot};
 use quorate_journal::{self as journal, OpenError};
 use quorate_pipeline::checkpoints::{Conversion, ConvertError};
 
-use super::serve::{bootstrap_values, journal_error};
+use super::serve::bootstrap_values;
 use crate::config::Config;
-use crate::start::StartError;
+use crate::start_error::{StartError, journal_error};
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
 /// Formats the data directory and returns the cluster id. `chunks` hold a snapshot at index 1. All founding members must get the

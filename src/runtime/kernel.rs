@@ -94,7 +94,7 @@ pub struct Completion {
     pub slot: u32,
     /// The number of bytes, a descriptor, or a negative error code.
     pub result: i32,
-    /// The request is still active and will produce more completions.
+    /// Whether the request is still active and will produce more completions.
     pub has_more: bool,
     /// The buffer that holds received bytes.
     pub buffer_id: Option<u16>,

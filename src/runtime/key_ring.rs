@@ -45,7 +45,7 @@ impl TlsConfigs {
         if let Some(host_tls) = &config.host_tls {
             return TlsConfigs::from_host_tls(host_tls).map(Some);
         }
-        let Some((options, clients)) = &config.tls else { return Ok(None) };
+        let Some((options, client_auth)) = &config.tls else { return Ok(None) };
         let credentials = Credentials::load(options)?;
         credentials.check()?;
         if config.members.len() > 1 && !credentials.node_ids().contains(&config.node) {
@@ -58,8 +58,8 @@ impl TlsConfigs {
             return Err(TlsError { file: options.cert.clone(), reason });
         }
         Ok(Some(TlsConfigs {
-            doors: Some(credentials.server_config(*clients == ClientAuth::Required, false)?),
-            http2: Some(credentials.server_config(*clients == ClientAuth::Required, true)?),
+            doors: Some(credentials.server_config(*client_auth == ClientAuth::Required, false)?),
+            http2: Some(credentials.server_config(*client_auth == ClientAuth::Required, true)?),
             admin: Some(credentials.server_config(false, false)?),
             peers: Some(credentials.server_config(true, false)?),
             outbound: Some(credentials.client_config(&AllowedNames::Node)?),
@@ -73,26 +73,19 @@ impl TlsConfigs {
         if let Some(options) = clients {
             let credentials = Credentials::load(options)?;
             let require_cert = *client_auth == ClientAuth::Required;
-            (configs.doors, configs.http2) = (
-                Some(credentials.server_config(require_cert, false)?),
-                Some(credentials.server_config(require_cert, true)?),
-            );
-            (configs.admin, configs.cert_info) = (configs.doors.clone(), credentials.describe());
+            configs.doors = Some(credentials.server_config(require_cert, false)?);
+            configs.http2 = Some(credentials.server_config(require_cert, true)?);
+            configs.admin = configs.doors.clone();
+            configs.cert_info = credentials.describe();
         }
         if let Some(options) = peers {
             let credentials = Credentials::load(options)?;
-            (configs.peers, configs.outbound) = (
-                Some(credentials.server_config(true, false)?),
-                Some(credentials.client_config(&options.allowed_names)?),
-            );
+            configs.peers = Some(credentials.server_config(true, false)?);
+            configs.outbound = Some(credentials.client_config(&options.allowed_names)?);
             configs.trust = credentials.trust();
-            configs.cert_info.extend(
-                credentials
-                    .describe()
-                    .into_iter()
-                    .filter(|cert_info| !configs.cert_info.contains(cert_info))
-                    .collect::<Vec<_>>(),
-            );
+            let mut cert_info = credentials.describe();
+            cert_info.retain(|info| !configs.cert_info.contains(info));
+            configs.cert_info.extend(cert_info);
         }
         Ok(configs)
     }
@@ -101,7 +94,7 @@ impl TlsConfigs {
 /// The current TLS configuration, shared by all event loops and the admin server.
 pub struct KeyRing {
     current: Mutex<Arc<TlsConfigs>>,
-    /// Incremented with each change.
+    /// Incremented by each reload.
     version: AtomicU64,
 }
 

@@ -69,18 +69,15 @@ mod tests {
 
     use quorate_base::ports::{BlockingDisk, File as Name};
     use quorate_base::{Block, BlockMut, PAGE};
+    use testkit::temp_dir;
 
     use super::*;
     use crate::{DataDir, FileDisk};
 
-    fn scratch_dir() -> tempfile::TempDir {
-        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
-    }
-
     /// Regression: a new process read the log before the last write of its killed predecessor had landed.
     #[test]
     fn opening_a_directory_waits_for_the_writes_of_a_dead_process() {
-        let temp_dir = scratch_dir();
+        let temp_dir = temp_dir();
         let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
         let mut disk = FileDisk::new(dir.clone());
         disk.create(Name::Segment(0), 8192).unwrap();
@@ -101,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_write_that_never_completes_is_reported() {
-        let temp_dir = scratch_dir();
+        let temp_dir = temp_dir();
         let path = temp_dir.path().join("segment-00000");
         std::fs::write(&path, [0; PAGE]).unwrap();
         let holder = File::options().write(true).open(&path).unwrap();
@@ -123,7 +120,7 @@ mod tests {
         if let Some(path) = std::env::var_os(CHILD_ENV) {
             crash_while_writing(Path::new(&path));
         }
-        let temp_dir = scratch_dir();
+        let temp_dir = temp_dir();
         let dir = DataDir::open(temp_dir.path()).unwrap();
         dir.create(Name::Segment(0), CHUNK_COUNT * CHUNK_BYTES as u64).unwrap();
         drop(dir);

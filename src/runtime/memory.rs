@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn touched_pages_are_resident_and_unmapped_pages_are_harmless() {
+    fn prefaulted_pages_are_resident_and_unmapped_pages_are_harmless() {
         const LENGTH: usize = 2 * HUGE_PAGE + PAGE;
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: only this test uses the new memory, and no pointer into it is left when it is unmapped.

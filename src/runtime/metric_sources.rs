@@ -19,7 +19,7 @@ pub fn loop_metrics(name: String, counters: Arc<LoopCounters>) -> MetricsSource 
     })
 }
 
-/// Latencies of clients' operations, and the counters of an edge: connections, permits, buffers.
+/// Reports the counters of an edge and the latencies of its clients' operations.
 pub fn edge_metrics(edge_index: usize, edge: &Edge) -> MetricsSource {
     let (edge_index, counters, latencies) = (edge_index.to_string(), edge.counters(), edge.latencies());
     Box::new(move |writer: &mut MetricsWriter| {
@@ -80,10 +80,9 @@ pub fn channel_metrics(channels: Vec<(String, DepthFn)>) -> MetricsSource {
 
 /// Returns the node metrics that doors export under their protocols' own metric names.
 pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> NodeMetrics {
-    let ([_, (_, disk), (_, apply)], cluster) = (order.latencies(), order.replica().cluster());
+    let [_, (_, disk_latency), (_, apply_latency)] = order.latencies();
     let volume = order.volume();
-    let (round_trips, traffic, checkpoints) =
-        (peers.stats.round_trips(), peers.stats.traffic.clone(), volume.checkpoint_times.clone());
+    let checkpoints = volume.checkpoint_times.clone();
     let totals = move || {
         let sum = |counter: fn(&Counters) -> &Counter| edges.iter().map(|edge| counter(edge).read()).sum();
         Totals {
@@ -96,22 +95,18 @@ pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> 
     };
     NodeMetrics {
         process: write_process_metrics,
-        disk_latency: disk,
-        apply_latency: apply,
-        round_trips,
-        traffic,
+        disk_latency,
+        apply_latency,
+        round_trips: peers.stats.round_trips(),
+        traffic: peers.stats.traffic.clone(),
         checkpoints,
-        cluster,
+        cluster: order.replica().cluster(),
         totals: Box::new(totals),
     }
 }
 
-pub fn process_metrics() -> MetricsSource {
-    Box::new(write_process_metrics)
-}
-
 /// Writes the memory, CPU, network and file metrics of the process, under the standard Prometheus names.
-fn write_process_metrics(text: &mut MetricsWriter) {
+pub fn write_process_metrics(text: &mut MetricsWriter) {
     let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
     let stat = read("stat");
     let fields: Vec<u64> =
@@ -124,29 +119,20 @@ fn write_process_metrics(text: &mut MetricsWriter) {
     let cpu_seconds = (field(12) + field(13)) as f64 / 100.0;
     text.unprefixed(Kind::Total, "process_cpu_seconds_total", "CPU time that the process has used.", &[], cpu_seconds);
     text.unprefixed_gauge("process_virtual_memory_bytes", "Address space of the process.", field(21));
-    let address_space_limit = rustix::process::getrlimit(rustix::process::Resource::As).current;
-    text.unprefixed_gauge(
-        "process_virtual_memory_max_bytes",
-        "Limit of that address space.",
-        address_space_limit.unwrap_or(u64::MAX),
-    );
-    let number_after =
-        |text: &str, name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
-    let boot = number_after(&read("../stat"), "btime").unwrap_or_default();
-    text.unprefixed_gauge(
-        "process_start_time_seconds",
-        "When the process started, since 1970.",
-        boot + field(20) as f64 / 100.0,
-    );
+    let address_space_max = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
+    text.unprefixed_gauge("process_virtual_memory_max_bytes", "Limit of that address space.", address_space_max);
+    let boot_time = read("../stat").lines().find_map(|line| line.strip_prefix("btime")?.trim().parse::<f64>().ok());
+    let start_time = boot_time.unwrap_or_default() + field(20) as f64 / 100.0;
+    text.unprefixed_gauge("process_start_time_seconds", "When the process started, since 1970.", start_time);
     let network = read("net/netstat");
     let mut lines = network.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
-    for (name, value) in lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten()) {
-        if let Some((_, direction)) =
-            [("InOctets", "receive"), ("OutOctets", "transmit")].iter().find(|entry| entry.0 == name)
-        {
-            let help = "Traffic of the process' network namespace.";
-            text.unprefixed(Kind::Total, &format!("process_network_{direction}_bytes_total"), help, &[], value);
-        }
+    for (key, value) in lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten()) {
+        let name = match key {
+            "InOctets" => "process_network_receive_bytes_total",
+            "OutOctets" => "process_network_transmit_bytes_total",
+            _ => continue,
+        };
+        text.unprefixed(Kind::Total, name, "Traffic of the process' network namespace.", &[], value);
     }
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     text.unprefixed_gauge("process_open_fds", "Files and sockets that the process has open.", files);

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -36,11 +35,16 @@ pub struct PreparedMover {
 }
 
 impl MoveConfig {
+    /// Returns the paths of the CA certificate and of the optional client certificate and key.
+    pub fn tls_files(&self) -> Option<(&Path, Option<(&Path, &Path)>)> {
+        let (ca, client_cert) = self.tls.as_ref()?;
+        Some((ca, client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()))))
+    }
+
     /// Builds the TLS configuration for a connection to the source, or returns `None` if TLS is not configured. Reads the files
     /// each time, so that renewed certificates take effect.
     fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, TlsError> {
-        let Some((ca, client_cert)) = &self.tls else { return Ok(None) };
-        let client_cert = client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()));
+        let Some((ca, client_cert)) = self.tls_files() else { return Ok(None) };
         let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert)?);
         config.alpn_protocols = vec![if is_grpc { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         Ok(Some(Arc::new(config)))
@@ -61,15 +65,9 @@ impl PreparedMover {
         config.tls_config(true).map_err(|error| config_error("move-tls-ca", error.to_string()))?;
         let user = config.user_file.as_deref().map(read_user).transpose()?;
         let wake_fn = |waker: Arc<LoopWaker>| move || waker.wake();
-        let (channels, mailbox) =
-            (MoverChannels::new(edge_count, wake_fn(waker.clone())), Mailbox::new(wake_fn(waker.clone())));
-        Ok(PreparedMover {
-            channels: Arc::new(channels),
-            mailbox: Arc::new(mailbox),
-            waker,
-            config: config.clone(),
-            user,
-        })
+        let channels = Arc::new(MoverChannels::new(edge_count, wake_fn(waker.clone())));
+        let mailbox = Arc::new(Mailbox::new(wake_fn(waker.clone())));
+        Ok(PreparedMover { channels, mailbox, waker, config: config.clone(), user })
     }
 
     /// Starts the mover thread, which runs until the process exits.
@@ -115,7 +113,7 @@ struct Link {
     /// `None` while connecting.
     socket: Option<Socket>,
     output: Vec<u8>,
-    /// More input may be ready. TLS can buffer input that `poll` does not report.
+    /// Whether more input may be ready. TLS can buffer input that `poll` does not report.
     may_have_more: bool,
 }
 
@@ -195,10 +193,8 @@ impl Driver {
             let Some(socket) = &link.socket else { continue };
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::IN, self.mover.wants_input(*id));
-            flags.set(
-                PollFlags::OUT,
-                socket.has_pending_output() || !link.output.is_empty() && !socket.is_handshaking(),
-            );
+            let can_send = !link.output.is_empty() && !socket.is_handshaking();
+            flags.set(PollFlags::OUT, socket.has_pending_output() || can_send);
             if !flags.is_empty() {
                 let is_ready = link.may_have_more && flags.contains(PollFlags::IN);
                 has_more |= is_ready;
@@ -215,17 +211,12 @@ impl Driver {
             let _ = rustix::io::read(waker.as_fd(), &mut [0; 8]);
         }
         let has_input = |fd: &PollFd<'_>| !(fd.revents() - PollFlags::OUT).is_empty();
-        ids.into_iter()
-            .zip(&fds[1..])
-            .filter(|((_, is_ready), fd)| *is_ready || has_input(fd))
-            .map(|((id, _), _)| id)
-            .collect()
+        let polled = ids.into_iter().zip(&fds[1..]);
+        polled.filter_map(|((id, is_ready), fd)| (is_ready || has_input(fd)).then_some(id)).collect()
     }
 
     fn read(&mut self, id: LinkId, buffer: &mut [u8]) -> io::Result<()> {
-        let Some(Link { socket: Some(socket), may_have_more, .. }) = self.links.get_mut(&id) else {
-            return Ok(());
-        };
+        let Some(Link { socket: Some(socket), may_have_more, .. }) = self.links.get_mut(&id) else { return Ok(()) };
         let mut total = 0;
         *may_have_more = true;
         while total < READ_MAX && *may_have_more {
@@ -257,12 +248,7 @@ impl Link {
 
 fn connect(config: &MoveConfig, server: &Endpoint, is_grpc: bool) -> io::Result<Socket> {
     let tls = if server.is_tls { config.tls_config(is_grpc).map_err(io::Error::other)? } else { None };
-    let mut result = Err(io::Error::other("its name has no address"));
-    for address in server.address.to_socket_addrs()? {
-        result = result.or_else(|_| TcpStream::connect_timeout(&address, DIAL_TIMEOUT));
-    }
-    let stream = result?;
-    stream.set_nodelay(true)?;
+    let stream = crate::connect_any(&*server.address, DIAL_TIMEOUT)?;
     stream.set_nonblocking(true)?;
     Socket::new(stream, host_of(&server.address), tls.as_ref())
 }

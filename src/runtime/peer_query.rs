@@ -51,9 +51,7 @@ pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration
             None if count == 0 => {
                 return Err(io::Error::other("it closed the connection; check the certificates, or the secret"));
             }
-            None if received.len() > RESPONSE_MAX => {
-                return Err(io::Error::other("its response is too long"));
-            }
+            None if received.len() > RESPONSE_MAX => return Err(io::Error::other("its response is too long")),
             None => {}
         }
     }

@@ -15,7 +15,7 @@ use quorate_doors::probe::{
 };
 use quorate_tls::{self as tls, Socket};
 use rustix::io::Errno;
-use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
+use rustix::net::{self, Shutdown};
 use rustls::ClientConfig;
 
 use crate::http_client::{self, HttpRequest, Limits, Response};
@@ -26,7 +26,6 @@ const OUTPUT_MAX: u64 = 64 << 10;
 /// Reading an HTTP response stops after this many bytes, since the status is known by then.
 const RESPONSE_MAX: usize = 1 << 20;
 
-#[derive(Default)]
 struct ProbeQueue {
     waiting: VecDeque<Probe>,
     threads: usize,
@@ -34,20 +33,21 @@ struct ProbeQueue {
 
 static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { waiting: VecDeque::new(), threads: 0 });
 
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(body).map(drop)
+}
+
 /// Starts a probe in the background. The probe's `on_done` callback receives the result.
 pub fn start(probe: Probe) {
     if probe.protocol.is_long_running() {
-        let spawned =
-            std::thread::Builder::new().name("forward".into()).stack_size(STACK_BYTES).spawn(|| run_probe(probe));
-        return spawned
-            .map_or_else(|error| tracing::warn!("cannot start a thread to forward a request: {error}"), drop);
+        let result = spawn("forward", || run_probe(probe));
+        return result.unwrap_or_else(|error| tracing::warn!("cannot start a thread to forward a request: {error}"));
     }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.waiting.push_back(probe);
     if queue.threads < RUNNING_MAX {
-        let spawned = std::thread::Builder::new().name("probe".into()).stack_size(STACK_BYTES).spawn(run_worker);
-        match spawned {
-            Ok(_) => queue.threads += 1,
+        match spawn("probe", run_worker) {
+            Ok(()) => queue.threads += 1,
             Err(error) => {
                 tracing::warn!("cannot start a thread for a check, so the check waits for a free one: {error}")
             }
@@ -88,21 +88,19 @@ impl Interrupter {
 
     /// Shuts the socket down at `deadline`. TLS may read many times for one record, so a target that trickles a record would
     /// never trigger the socket's timeout.
-    fn shut_down_at(&mut self, deadline: Instant) -> std::io::Result<()> {
+    fn shut_down_at(&mut self, deadline: Instant) -> io::Result<()> {
         let Some(socket) = self.socket.clone() else { return Ok(()) };
         let (timer, stop_signal) = mpsc::channel();
         self.timer = Some(timer);
-        let wait = move || {
-            if stop_signal.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-                == Err(RecvTimeoutError::Timeout)
-            {
+        spawn("probe-timer", move || {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if stop_signal.recv_timeout(remaining) == Err(RecvTimeoutError::Timeout) {
                 let _ = net::shutdown(socket, Shutdown::Both);
             }
-        };
-        std::thread::Builder::new().name("probe-timer".into()).stack_size(STACK_BYTES).spawn(wait).map(drop)
+        })
     }
 
-    fn watch(&mut self, socket: impl AsFd) -> std::io::Result<()> {
+    fn watch(&mut self, socket: impl AsFd) -> io::Result<()> {
         if let Some(cancel) = &self.cancel {
             let socket = Arc::downgrade(self.socket.insert(socket.as_fd().try_clone_to_owned()?.into()));
             cancel.on_cancel(move || _ = socket.upgrade().map(|socket| net::shutdown(socket, Shutdown::Both)));
@@ -130,45 +128,35 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
                 }
                 Err((error, is_reachable)) => protocol.on_event(Event::Failed { reason: error, is_reachable }),
             },
-            Step::Send(bytes) => {
-                match send(&mut conn, &bytes, remaining).and_then(|()| receive(&mut conn, &mut buffer, remaining)) {
-                    Ok(length) => protocol.on_event(received_event(&conn, &buffer[..length])),
-                    Err(error) => protocol.on_event(error_event(&error)),
-                }
-            }
-            Step::Receive => match receive(&mut conn, &mut buffer, remaining) {
-                Ok(length) => protocol.on_event(received_event(&conn, &buffer[..length])),
-                Err(error) => protocol.on_event(error_event(&error)),
-            },
+            Step::Send(bytes) => protocol.on_event(match send(&mut conn, &bytes, remaining) {
+                Ok(()) => receive(&mut conn, &mut buffer, remaining),
+                Err(error) => error_event(&error),
+            }),
+            Step::Receive => protocol.on_event(receive(&mut conn, &mut buffer, remaining)),
             Step::Http(request) => {
                 match send_http(std::mem::replace(&mut conn, Connection::None), &request, deadline) {
-                    Ok((response, body)) => protocol.on_event(Event::Response(HttpResponse {
-                        status: response.status().as_u16(),
-                        reason: response.status().canonical_reason().unwrap_or_default(),
-                        location: response
-                            .headers()
-                            .get("location")
-                            .and_then(|value| str::from_utf8(value.as_bytes()).ok()),
-                        body: &body,
-                    })),
+                    Ok((response, body)) => protocol.on_event(response_event(&response, &body)),
                     Err(error) => protocol.on_event(error_event(&error)),
                 }
             }
-            Step::Exec(args) => match run_program(&args, Duration::from_nanos(timeout.0), || {
-                Instant::now() < deadline && !interrupter.is_cancelled()
-            }) {
-                Ok((code, output)) => protocol.on_event(Event::Exited(code, &output)),
-                Err(error) => protocol.on_event(Event::Failed { reason: error.to_string(), is_reachable: true }),
-            },
+            Step::Exec(args) => {
+                let should_continue = || Instant::now() < deadline && !interrupter.is_cancelled();
+                match run_program(&args, Duration::from_nanos(timeout.0), should_continue) {
+                    Ok((code, output)) => protocol.on_event(Event::Exited(code, &output)),
+                    Err(error) => protocol.on_event(Event::Failed { reason: error.to_string(), is_reachable: true }),
+                }
+            }
         };
     }
 }
 
-fn received_event<'a>(conn: &Connection, bytes: &'a [u8]) -> Event<'a> {
-    if bytes.is_empty() && !matches!(conn, Connection::Datagrams(_)) { Event::Closed } else { Event::Received(bytes) }
+fn response_event<'a>(response: &'a Response, body: &'a [u8]) -> Event<'a> {
+    let (status, reason) = (response.status().as_u16(), response.status().canonical_reason().unwrap_or_default());
+    let location = response.headers().get("location").and_then(|value| str::from_utf8(value.as_bytes()).ok());
+    Event::Response(HttpResponse { status, reason, location, body })
 }
 
-fn error_event(error: &std::io::Error) -> Event<'static> {
+fn error_event(error: &io::Error) -> Event<'static> {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => Event::TimedOut,
         ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => Event::Closed,
@@ -177,7 +165,7 @@ fn error_event(error: &std::io::Error) -> Event<'static> {
 }
 
 /// Formats an error with Go's wording, which users know from Consul.
-fn describe_error(error: &std::io::Error) -> String {
+fn describe_error(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::ConnectionRefused => "connect: connection refused".into(),
         ErrorKind::TimedOut | ErrorKind::WouldBlock => "i/o timeout".into(),
@@ -232,9 +220,8 @@ fn connect(
     Err(last_error)
 }
 
-fn connect_tcp(address: SocketAddr, remaining: Duration, interrupter: &mut Interrupter) -> std::io::Result<TcpStream> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let stream = TcpStream::from(net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
+fn connect_tcp(address: SocketAddr, remaining: Duration, interrupter: &mut Interrupter) -> io::Result<TcpStream> {
+    let stream = TcpStream::from(crate::socket::new_tcp(address)?);
     stream.set_write_timeout(Some(remaining))?; // Linux also applies the write timeout to `connect`.
     interrupter.watch(&stream)?;
     match rustix::io::retry_on_intr(|| net::connect(&stream, &address)) {
@@ -244,15 +231,14 @@ fn connect_tcp(address: SocketAddr, remaining: Duration, interrupter: &mut Inter
     }
 }
 
-fn connect_udp(address: SocketAddr, interrupter: &mut Interrupter) -> std::io::Result<UdpSocket> {
-    let bind_address: SocketAddr = if address.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
-    let socket = UdpSocket::bind(bind_address)?;
+fn connect_udp(address: SocketAddr, interrupter: &mut Interrupter) -> io::Result<UdpSocket> {
+    let socket = crate::socket::bind_udp_for(address)?;
     socket.connect(address)?;
     interrupter.watch(&socket)?;
     Ok(socket)
 }
 
-fn wrap_tls(stream: TcpStream, host: &str, tls: Option<&TlsOptions>) -> std::io::Result<Socket> {
+fn wrap_tls(stream: TcpStream, host: &str, tls: Option<&TlsOptions>) -> io::Result<Socket> {
     let Some(TlsOptions { server_name, skip_verify, is_http2 }) = tls else {
         return Socket::new(stream, host, None);
     };
@@ -263,19 +249,19 @@ fn wrap_tls(stream: TcpStream, host: &str, tls: Option<&TlsOptions>) -> std::io:
 }
 
 /// Returns a client configuration that trusts the system's CA certificates.
-fn system_tls_config() -> std::io::Result<Arc<ClientConfig>> {
+fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     static CACHE: OnceLock<Arc<ClientConfig>> = OnceLock::new();
     if let Some(cached) = CACHE.get() {
         return Ok(cached.clone());
     }
     let ca_paths = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
     let path = ca_paths.map(Path::new).into_iter().find(|path| path.exists());
-    let path = path.ok_or_else(|| std::io::Error::other("this system has no list of certificate authorities"))?;
-    let config = tls::client_config(path, None).map_err(std::io::Error::other)?;
+    let path = path.ok_or_else(|| io::Error::other("this system has no list of certificate authorities"))?;
+    let config = tls::client_config(path, None).map_err(io::Error::other)?;
     Ok(CACHE.get_or_init(|| config).clone())
 }
 
-fn send(conn: &mut Connection, bytes: &[u8], remaining: Duration) -> std::io::Result<()> {
+fn send(conn: &mut Connection, bytes: &[u8], remaining: Duration) -> io::Result<()> {
     match conn {
         Connection::None => Err(ErrorKind::NotConnected.into()),
         Connection::Datagrams(socket) => socket.send(bytes).map(drop),
@@ -289,22 +275,21 @@ fn send(conn: &mut Connection, bytes: &[u8], remaining: Duration) -> std::io::Re
     }
 }
 
-fn receive(conn: &mut Connection, buf: &mut [u8], remaining: Duration) -> std::io::Result<usize> {
-    match conn {
+fn receive<'a>(conn: &mut Connection, buf: &'a mut [u8], remaining: Duration) -> Event<'a> {
+    let result = match conn {
         Connection::None => Err(ErrorKind::NotConnected.into()),
-        Connection::Datagrams(socket) => {
-            socket.set_read_timeout(Some(remaining))?;
-            socket.recv(buf)
-        }
-        Connection::Stream(socket) => {
-            socket.stream().set_read_timeout(Some(remaining))?;
-            socket.read(buf)
-        }
+        Connection::Datagrams(socket) => socket.set_read_timeout(Some(remaining)).and_then(|()| socket.recv(buf)),
+        Connection::Stream(socket) => socket.stream().set_read_timeout(Some(remaining)).and_then(|()| socket.read(buf)),
+    };
+    match result {
+        Ok(0) if matches!(conn, Connection::Stream(_)) => Event::Closed,
+        Ok(length) => Event::Received(&buf[..length]),
+        Err(error) => error_event(&error),
     }
 }
 
 /// Sends a request over a connection that `connect` has opened under the probe's policy. Returns the response and its body.
-fn send_http(conn: Connection, request: &HttpRequest, deadline: Instant) -> std::io::Result<(Response, Vec<u8>)> {
+fn send_http(conn: Connection, request: &HttpRequest, deadline: Instant) -> io::Result<(Response, Vec<u8>)> {
     let Connection::Stream(socket) = conn else { return Err(ErrorKind::NotConnected.into()) };
     let limits = Limits { deadline: Some(deadline), received_bytes: Some(RESPONSE_MAX) };
     let mut response = http_client::send(*socket, request, limits)?;
@@ -377,25 +362,23 @@ mod tests {
         }
     }
 
+    /// Starts a probe that takes `step`. Returns the channel that receives its output.
+    fn start_probe(step: Step, timeout_ms: u64, cancel: Option<CancelToken>) -> mpsc::Receiver<String> {
+        let (sender, result) = mpsc::channel();
+        let protocol = Box::new(IdleProtocol(Some(step)));
+        let on_done = Box::new(move |_, output| _ = sender.send(output));
+        let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
+        start(Probe { protocol, timeout: Nanos::from_millis(timeout_ms), policy, cancel, on_done });
+        result
+    }
+
     #[test]
     fn a_slow_tls_record_does_not_extend_the_timeout() {
         let (listener, guard) = (TcpListener::bind("127.0.0.1:0").unwrap(), CancelGuard::default());
-        let (port, tls) =
-            (listener.local_addr().unwrap().port(), Some(TlsOptions { skip_verify: true, ..TlsOptions::default() }));
-        let protocol = Box::new(IdleProtocol(Some(Step::Connect(Endpoint {
-            host: "127.0.0.1".into(),
-            port,
-            is_udp: false,
-            tls,
-        }))));
-        let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-        start(Probe {
-            protocol,
-            timeout: Nanos(1_000_000_000),
-            policy,
-            cancel: Some(guard.token()),
-            on_done: Box::new(|_, _| {}),
-        });
+        let port = listener.local_addr().unwrap().port();
+        let tls = Some(TlsOptions { skip_verify: true, ..TlsOptions::default() });
+        let endpoint = Endpoint { host: "127.0.0.1".into(), port, is_udp: false, tls };
+        start_probe(Step::Connect(endpoint), 1_000, Some(guard.token()));
         let (mut target, _) = listener.accept().unwrap();
         let is_closed = [22, 3, 3, 16, 0].into_iter().chain([0; 1000]).any(|byte| {
             std::thread::sleep(Duration::from_millis(20));
@@ -411,14 +394,6 @@ mod tests {
         let connect = |is_udp| {
             let port = if is_udp { udp.local_addr() } else { tcp.local_addr() }.unwrap().port();
             Step::Connect(Endpoint { host: "127.0.0.1".into(), port, is_udp, tls: None })
-        };
-        let start_probe = |step, millis: u64, cancel| {
-            let (sender, result) = mpsc::channel();
-            let (protocol, on_done) =
-                (Box::new(IdleProtocol(Some(step))), Box::new(move |_, output| _ = sender.send(output)));
-            let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-            start(Probe { protocol, timeout: Nanos(millis * 1_000_000), policy, cancel, on_done });
-            result
         };
         for step in [connect(false), connect(false), connect(true), Step::Exec(vec!["sleep".into(), "60".into()])] {
             let guard = CancelGuard::default();

@@ -18,8 +18,8 @@ pub struct Reloader {
     files: Vec<PathBuf>,
     /// Reads the files and applies their content. Returns the error message if that fails.
     reload: Box<dyn FnMut() -> Option<String> + Send>,
-    last_seen: Vec<FileStamp>,
-    applied: Vec<FileStamp>,
+    polled_stamps: Vec<FileStamp>,
+    applied_stamps: Vec<FileStamp>,
     last_error: Option<String>,
 }
 
@@ -49,19 +49,25 @@ impl Reloader {
     ) -> Reloader {
         let reload = move || reload().err().map(|error| error.to_string());
         let stamps: Vec<FileStamp> = files.iter().map(file_stamp).collect();
-        Reloader { files, reload: Box::new(reload), last_seen: stamps.clone(), applied: stamps, last_error: None }
+        Reloader {
+            files,
+            reload: Box::new(reload),
+            polled_stamps: stamps.clone(),
+            applied_stamps: stamps,
+            last_error: None,
+        }
     }
 
     fn poll(&mut self, is_forced: bool) {
         let stamps: Vec<FileStamp> = self.files.iter().map(file_stamp).collect();
         // Wait until the files are unchanged for one poll interval, because a certificate and its key are written separately.
-        let is_stable = std::mem::replace(&mut self.last_seen, stamps.clone()) == stamps;
-        if !is_forced && (!is_stable || stamps == self.applied) {
+        let is_stable = std::mem::replace(&mut self.polled_stamps, stamps.clone()) == stamps;
+        if !is_forced && (!is_stable || stamps == self.applied_stamps) {
             return;
         }
         let error = (self.reload)();
         match &error {
-            None => self.applied = stamps,
+            None => self.applied_stamps = stamps,
             Some(message) if is_forced || self.last_error != error => {
                 tracing::error!("{message}. The node keeps using the previous files");
             }

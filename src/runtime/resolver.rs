@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_base::ports::NameResolver;
@@ -12,55 +12,62 @@ use quorate_base::ports::NameResolver;
 /// Time between two lookups of a name.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The address of each host, or `None` if the host has not been resolved yet or has no address. Hosts are never removed.
+type Addresses = BTreeMap<String, Option<SocketAddr>>;
+
 #[derive(Debug, Default)]
 struct AddressCache {
-    /// The value is `None` if the host has not been resolved yet or has no address.
-    addresses: Mutex<BTreeMap<String, Option<SocketAddr>>>,
+    addresses: Mutex<Addresses>,
     host_added: Condvar,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Resolver(Arc<AddressCache>);
 
 impl Resolver {
     /// Starts the resolver thread, which runs until the process exits. A name is looked up after its first `resolve` call.
     pub fn start() -> io::Result<Resolver> {
-        let cache = Arc::new(AddressCache::default());
-        let thread_cache = cache.clone();
+        let resolver = Resolver::default();
+        let cache = resolver.0.clone();
         crate::threads::spawn("resolver", move || {
             loop {
-                thread_cache.refresh();
+                let host_count = cache.refresh();
+                cache.wait_for_new_host(host_count, REFRESH_INTERVAL);
             }
         })?;
-        Ok(Resolver(cache))
+        Ok(resolver)
     }
 }
 
 impl AddressCache {
-    fn refresh(&self) {
-        let addresses = self.addresses.lock().expect("the mutex is not poisoned");
-        let is_idle = |addresses: &mut BTreeMap<String, Option<SocketAddr>>| addresses.is_empty();
-        let addresses = self.host_added.wait_while(addresses, is_idle).expect("the mutex is not poisoned");
-        let hosts: Vec<String> = addresses.keys().cloned().collect();
-        drop(addresses);
-        for host in hosts {
+    fn lock(&self) -> MutexGuard<'_, Addresses> {
+        self.addresses.lock().expect("the mutex is not poisoned")
+    }
+
+    /// Looks up all hosts, and returns their number.
+    fn refresh(&self) -> usize {
+        let hosts: Vec<String> = self.lock().keys().cloned().collect();
+        for host in &hosts {
             // Prefer IPv4, because a dual-stack host that listens on only one address family usually listens on IPv4.
-            let resolved =
-                host.to_socket_addrs().ok().and_then(|candidates| candidates.min_by_key(SocketAddr::is_ipv6));
-            let mut addresses = self.addresses.lock().expect("the mutex is not poisoned");
-            if let Some(address) = addresses.get_mut(&host) {
-                // If the lookup fails, keep the last known address, which is probably still valid.
-                *address = resolved.or(*address);
+            let address = host.to_socket_addrs().ok().and_then(|candidates| candidates.min_by_key(SocketAddr::is_ipv6));
+            // If the lookup fails, keep the last known address, which is probably still valid.
+            if address.is_some() {
+                self.lock().insert(host.clone(), address);
             }
         }
-        let addresses = self.addresses.lock().expect("the mutex is not poisoned");
-        drop(self.host_added.wait_timeout(addresses, REFRESH_INTERVAL).expect("the mutex is not poisoned"));
+        hosts.len()
+    }
+
+    /// Waits until there are more than `host_count` hosts, or `timeout` expires. The count reveals a host that was added during
+    /// a refresh, when no thread was waiting for the notification.
+    fn wait_for_new_host(&self, host_count: usize, timeout: Duration) {
+        drop(self.host_added.wait_timeout_while(self.lock(), timeout, |addresses| addresses.len() == host_count));
     }
 }
 
 impl NameResolver for Resolver {
     fn resolve(&self, host: &str) -> Option<SocketAddr> {
-        let mut addresses = self.0.addresses.lock().expect("the mutex is not poisoned");
+        let mut addresses = self.0.lock();
         if let Some(address) = addresses.get(host) {
             return *address;
         }
@@ -72,21 +79,22 @@ impl NameResolver for Resolver {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     #[test]
-    fn a_name_is_found_once_it_was_looked_up() {
-        let (resolver, start) = (Resolver::start().unwrap(), Instant::now());
-        let resolved = loop {
-            assert!(start.elapsed() < Duration::from_secs(60), "the name was never resolved");
-            if let Some(resolved) = resolver.resolve("localhost:7400") {
-                break resolved;
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        };
-        assert!(resolved.ip().is_loopback() && resolved.port() == 7400);
+    fn a_name_is_resolved_in_the_background() {
+        let resolver = Resolver::start().unwrap();
+        let address = testkit::wait_for("the address", || resolver.resolve("localhost:7400"));
+        assert!(address.ip().is_loopback() && address.port() == 7400);
         assert_eq!(resolver.resolve("nowhere.invalid:1"), None);
+    }
+
+    #[test]
+    fn a_host_added_during_a_refresh_does_not_wait_for_the_next_interval() {
+        let (resolver, started_at) = (Resolver::default(), std::time::Instant::now());
+        let host_count = resolver.0.refresh();
+        resolver.resolve("localhost:7400");
+        resolver.0.wait_for_new_host(host_count, testkit::TIMEOUT);
+        assert!(started_at.elapsed() < testkit::TIMEOUT);
     }
 }

@@ -2,10 +2,17 @@
 //! work that caused it.
 
 use quorate_base::Nanos;
+use quorate_base::ports::Turn;
 use quorate_observe::{LoopCounters, Throttle};
-use quorate_pipeline::stage_group::StageGroup;
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
 use crate::clock;
+
+/// The maximum number of turns in one round.
+const TURNS_PER_ROUND: usize = 8;
+
+/// The time limit for pending sends and disk operations after the stage group has finished.
+pub const SHUTDOWN_TIMEOUT: Nanos = Nanos(500_000_000);
 
 /// After this time a round starts no more turns, so that the loop polls for I/O again.
 const ROUND_TIME_MAX: Nanos = Nanos(1_000_000);
@@ -24,8 +31,16 @@ impl RoundTimer {
         self.started_at = now;
     }
 
-    pub fn is_over(&self) -> bool {
-        clock::now().since(self.started_at) >= ROUND_TIME_MAX
+    /// Runs turns until the stage group has no more work or the round is over. Returns the result of the last turn.
+    pub fn run_turns(&self, stage_group: &mut impl StageGroup, ports: &mut impl Ports) -> Turn {
+        let mut turn = Turn::IDLE;
+        for _ in 0..TURNS_PER_ROUND {
+            turn = stage_group.turn(self.started_at, ports);
+            if !turn.has_more_work || clock::now().since(self.started_at) >= ROUND_TIME_MAX {
+                break;
+            }
+        }
+        turn
     }
 
     pub fn end(&mut self, counters: &LoopCounters, stage_group: &impl StageGroup) {

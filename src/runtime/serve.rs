@@ -17,7 +17,7 @@ use crate::config::{Config, Runtime};
 use crate::entropy::random;
 use crate::exit::ServeError;
 use crate::reload::Reloader;
-use crate::start::StartError;
+use crate::start_error::{StartError, journal_error};
 use crate::{DataDir, FileDisk, admin, blocker_files, disk_space, start, threads};
 
 /// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and when one of its files changes.
@@ -89,9 +89,9 @@ pub fn format(config: &Config, join: bool) -> Result<(ClusterId, Incarnation), S
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
     let (cluster, member_id, members, boot) = bootstrap_values(config, join);
-    let result =
-        journal::format(&mut disk, cluster, member_id, members, boot, &disk_space::for_new_directory(config)?.params());
-    result.map_err(|error| journal_error(config, error))?;
+    let params = disk_space::for_new_directory(config)?.params();
+    journal::format(&mut disk, cluster, member_id, members, boot, &params)
+        .map_err(|error| journal_error(config, error))?;
     dir.generate_key()?;
     dir.create_spare().map_err(|error| disk_space::measure_error(config, error))?;
     blocker_files::create(&config.data_dir);
@@ -123,12 +123,7 @@ pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, Membe
         (false, true) => vec![Member::new(config.node, voter_incarnation, Role::Voter, "")],
         (false, false) => config.members.iter().map(founder).collect(),
     };
-    let unix_time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    (cluster, member_id, Membership::new(members), BootCount(unix_time.as_millis() as u64))
-}
-
-pub(super) fn journal_error(config: &Config, error: OpenError) -> StartError {
-    StartError::Journal { dir: config.data_dir.display().to_string(), error }
+    (cluster, member_id, Membership::new(members), BootCount(crate::wall_ms()))
 }
 
 fn log_startup(config: &Config, opened: &OpenedJournal, runtime: Runtime) {

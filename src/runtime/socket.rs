@@ -1,12 +1,24 @@
-//! Socket calls that the standard library lacks.
+//! Socket calls that the standard library lacks, and the socket timeouts that all runtimes share.
 
 use std::io;
 use std::mem::{size_of, zeroed};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, TcpListener, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::time::Duration;
+
+use quorate_base::Nanos;
+use quorate_base::ports::CloseReason;
+use rustix::net::addr::SocketAddrArg;
+use rustix::net::{AddressFamily, SocketAddrAny, SocketFlags, SocketType, sockopt};
+
+/// The time limit for a closed connection to send its last bytes and to be closed by the peer.
+pub const LINGER: Nanos = Nanos(2_000_000_000);
+
+/// The delay before accepting again after a persistent error, such as too many open files.
+pub const ACCEPT_BACKOFF: Nanos = Nanos(100_000_000);
 
 /// A socket address as a C `sockaddr_storage`.
 pub struct RawAddr {
@@ -20,49 +32,17 @@ impl RawAddr {
     pub const EMPTY: RawAddr = RawAddr { storage: unsafe { zeroed() }, len: 0 };
 
     pub fn new(addr: SocketAddr) -> RawAddr {
-        // SAFETY: all zeros are a valid `sockaddr_storage`, and its size and alignment suffice for both `sockaddr_in` and
-        // `sockaddr_in6`.
-        unsafe {
-            let mut storage: libc::sockaddr_storage = zeroed();
-            let len = match addr {
-                SocketAddr::V4(v4) => {
-                    let raw = &mut *(&raw mut storage).cast::<libc::sockaddr_in>();
-                    raw.sin_family = libc::AF_INET as libc::sa_family_t;
-                    raw.sin_port = v4.port().to_be();
-                    raw.sin_addr.s_addr = u32::from_ne_bytes(v4.ip().octets());
-                    size_of::<libc::sockaddr_in>()
-                }
-                SocketAddr::V6(v6) => {
-                    let raw = &mut *(&raw mut storage).cast::<libc::sockaddr_in6>();
-                    raw.sin6_family = libc::AF_INET6 as libc::sa_family_t;
-                    raw.sin6_port = v6.port().to_be();
-                    raw.sin6_addr.s6_addr = v6.ip().octets();
-                    raw.sin6_scope_id = v6.scope_id();
-                    size_of::<libc::sockaddr_in6>()
-                }
-            };
-            RawAddr { storage, len: len as libc::socklen_t }
-        }
+        let mut raw = RawAddr::EMPTY;
+        // SAFETY: a `sockaddr_storage` is large and aligned enough for every address.
+        raw.len = unsafe { addr.write_sockaddr((&raw mut raw.storage).cast()) };
+        raw
     }
 
     /// Returns `None` if the address is neither IPv4 nor IPv6.
     pub fn to_socket_addr(&self) -> Option<SocketAddr> {
-        // SAFETY: the storage is large and aligned enough for either struct, and `ss_family` indicates which one it holds.
-        unsafe {
-            match i32::from(self.storage.ss_family) {
-                libc::AF_INET => {
-                    let raw = &*(&raw const self.storage).cast::<libc::sockaddr_in>();
-                    let ip = Ipv4Addr::from(raw.sin_addr.s_addr.to_ne_bytes());
-                    Some(SocketAddrV4::new(ip, u16::from_be(raw.sin_port)).into())
-                }
-                libc::AF_INET6 => {
-                    let raw = &*(&raw const self.storage).cast::<libc::sockaddr_in6>();
-                    let ip = Ipv6Addr::from(raw.sin6_addr.s6_addr);
-                    Some(SocketAddrV6::new(ip, u16::from_be(raw.sin6_port), 0, raw.sin6_scope_id).into())
-                }
-                _ => None,
-            }
-        }
+        // SAFETY: the whole storage is initialised, and `ss_family` indicates which kind of address it holds.
+        let addr = unsafe { SocketAddrAny::read((&raw const self.storage).cast(), size_of_val(&self.storage) as _) };
+        addr.try_into().ok()
     }
 
     /// Points `header` at this address, as the destination of a send or as the buffer for the source of a receive. `self` must
@@ -120,12 +100,14 @@ impl LocalAddr {
         let mut addr = LocalAddr::ANY;
         let length = match ip {
             IpAddr::V4(ip) => {
-                (addr.header.cmsg_level, addr.header.cmsg_type) = (libc::IPPROTO_IP, libc::IP_PKTINFO);
+                addr.header.cmsg_level = libc::IPPROTO_IP;
+                addr.header.cmsg_type = libc::IP_PKTINFO;
                 addr.info[4..8].copy_from_slice(&ip.octets());
                 12
             }
             IpAddr::V6(ip) => {
-                (addr.header.cmsg_level, addr.header.cmsg_type) = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
+                addr.header.cmsg_level = libc::IPPROTO_IPV6;
+                addr.header.cmsg_type = libc::IPV6_PKTINFO;
                 addr.info[..16].copy_from_slice(&ip.octets());
                 20
             }
@@ -140,12 +122,8 @@ impl LocalAddr {
             return None;
         }
         match (self.header.cmsg_level, self.header.cmsg_type) {
-            (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
-                Some(IpAddr::from(*self.info[4..].first_chunk::<4>().expect("24 bytes")))
-            }
-            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
-                Some(IpAddr::from(*self.info.first_chunk::<16>().expect("24 bytes")))
-            }
+            (libc::IPPROTO_IP, libc::IP_PKTINFO) => self.info[4..].first_chunk::<4>().copied().map(IpAddr::from),
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => self.info.first_chunk::<16>().copied().map(IpAddr::from),
             _ => None,
         }
     }
@@ -159,11 +137,30 @@ impl LocalAddr {
 
 /// Returns an unconnected TCP socket of the address' family.
 pub fn new_tcp(addr: SocketAddr) -> io::Result<OwnedFd> {
-    let family = if addr.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: no pointers; a returned descriptor has no other owner.
-    unsafe {
-        let fd = libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
-        if fd < 0 { Err(io::Error::last_os_error()) } else { Ok(OwnedFd::from_raw_fd(fd)) }
+    let family = if addr.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    Ok(rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?)
+}
+
+/// Binds a UDP socket to an ephemeral port, in the address family of `remote`.
+pub fn bind_udp_for(remote: SocketAddr) -> io::Result<UdpSocket> {
+    UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
+}
+
+/// Connects to the first address of `host` that accepts within `timeout`, and disables Nagle's algorithm.
+pub fn connect_any(host: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    let mut result = Err(io::Error::other("its name has no address"));
+    for address in host.to_socket_addrs()? {
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, timeout));
+    }
+    result.inspect(|stream| set_nodelay(stream.as_fd()))
+}
+
+/// Classifies a socket error. A reset or broken pipe counts as a close, because the remote kernel reports that the socket is gone.
+pub fn close_reason(error: &io::Error) -> CloseReason {
+    match error.kind() {
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => CloseReason::Closed,
+        io::ErrorKind::ConnectionRefused => CloseReason::Refused,
+        _ => CloseReason::Broken,
     }
 }
 
@@ -227,12 +224,7 @@ pub fn unacked_ms(fd: BorrowedFd<'_>) -> Option<u32> {
 
 /// Shuts down both directions. Unsent output is discarded when the descriptor is closed.
 pub fn abort(fd: BorrowedFd<'_>) {
-    let linger = libc::linger { l_onoff: 1, l_linger: 0 };
-    // SAFETY: pointer and length describe one struct.
-    unsafe {
-        let length = size_of::<libc::linger>() as libc::socklen_t;
-        libc::setsockopt(fd.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, (&raw const linger).cast(), length);
-    }
+    let _ = sockopt::set_socket_linger(fd, Some(Duration::ZERO));
     shutdown(fd, libc::SHUT_RDWR);
 }
 
@@ -243,14 +235,9 @@ pub fn shutdown(fd: BorrowedFd<'_>, how: libc::c_int) {
 }
 
 pub fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
-    let mut addr = RawAddr::EMPTY;
-    let mut len = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes into the storage.
-    if unsafe { libc::getpeername(fd.as_raw_fd(), (&raw mut addr.storage).cast(), &mut len) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // No IP address means a Unix socket, whose client is on this host.
-    Ok(addr.to_socket_addr().unwrap_or((Ipv4Addr::LOCALHOST, 0).into()))
+    // An address that is not an IP address belongs to a Unix socket, whose client is on this host.
+    let addr = rustix::net::getpeername(fd)?.and_then(|addr| addr.try_into().ok());
+    Ok(addr.unwrap_or((Ipv4Addr::LOCALHOST, 0).into()))
 }
 
 /// Listens on a Unix socket, replacing a stale socket file left by a dead process. The result is typed as a `TcpListener` like
@@ -266,7 +253,6 @@ pub fn listen_unix(path: &Path) -> io::Result<TcpListener> {
 #[cfg(test)]
 mod tests {
     use std::io::{ErrorKind, Write};
-    use std::net::TcpStream;
 
     use super::*;
 

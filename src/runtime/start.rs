@@ -3,75 +3,18 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
-use std::sync::Arc;
 
-use quorate_base::ports::{DiskFault, Listener};
+use quorate_base::ports::Listener;
 use quorate_doors::{self as doors, Host};
-use quorate_journal::OpenError;
 use quorate_pipeline::peer::Secrets;
-use quorate_tls as tls;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::{Config, ConfigError, Runtime};
-use crate::dir::{DirError, retry_while_busy};
+use crate::config::{Config, Runtime};
+use crate::dir::retry_while_busy;
 use crate::entropy::random;
 use crate::setup::PEERS_MAX;
+use crate::start_error::StartError;
 use crate::{clock, kernel, probes, reload::Reloader};
-
-/// A startup failure. The message states what failed, where, and how to fix it.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(
-        "io_uring is switched off on this machine (kernel.io_uring_disabled = {setting}); \
-         allow it with `sysctl kernel.io_uring_disabled=0`"
-    )]
-    RingDisabled { setting: String },
-    #[error(
-        "io_uring is filtered here, as container runtimes do by default ({error}); \
-         run with a seccomp profile that allows io_uring_setup, io_uring_enter and io_uring_register"
-    )]
-    RingFiltered { error: io::Error },
-    #[error("Linux {release} lacks required io_uring features ({error}); Linux 6.0 or newer has them")]
-    KernelTooOld { release: String, error: io::Error },
-    #[error("cannot create an io_uring: {error}; see the kernel's log")]
-    Ring { error: io::Error },
-    #[error(
-        "io_uring needs {required_kib} KiB of locked memory for {loops} loops, the limit is {limit_kib}; raise it with \
-         `ulimit -l {required_kib}` (LimitMEMLOCK= in a systemd unit) or lower --cores"
-    )]
-    Memlock { loops: usize, limit_kib: u64, required_kib: u64 },
-    #[error(
-        "the {door} port {address} is in use; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .address.port()
-    )]
-    PortInUse { door: &'static str, address: SocketAddr },
-    #[error("the {door} port cannot listen at {address}: {error}; pass another --{door}")]
-    Listen { door: &'static str, address: SocketAddr, error: io::Error },
-    #[error("cannot listen at the socket {}: {error}; check its folder, and that no other server uses it", path.display())]
-    ListenUnix { path: std::path::PathBuf, error: io::Error },
-    #[error(transparent)]
-    Dir(#[from] DirError),
-    #[error("{dir}: {error}")]
-    Journal { dir: String, error: OpenError },
-    #[error("cannot write the state to {dir}: {error}. Empty that directory before the next attempt")]
-    Convert { dir: String, error: quorate_pipeline::checkpoints::ConvertError },
-    #[error("{0}; check the device, then start again")]
-    Disk(#[from] DiskFault),
-    #[error("cannot determine the free space of {dir}: {error}")]
-    FreeSpace { dir: String, error: io::Error },
-    #[error(
-        "{dir} is limited to {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {required_mib}M or more, on a file system with \
-         that much free space"
-    )]
-    DiskTooSmall { dir: String, available_mib: u64, required_mib: u64 },
-    #[error("the peer secret in {file} {reason}; make one with `openssl rand -hex 32 >FILE`, the same on every node")]
-    Secret { file: String, reason: String },
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Tls(#[from] tls::TlsError),
-    #[error("cannot start a thread: {0}; see the limits of this user with `ulimit -u`")]
-    Thread(io::Error),
-}
 
 /// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops divide 1 MiB among
 /// them, with a minimum of 8 buffers each.
@@ -90,8 +33,8 @@ pub fn locked_bytes(loops: usize) -> usize {
 /// File descriptors reserved for peers, the log, snapshots and the admin port.
 const RESERVED_FILES: u64 = PEERS_MAX as u64 + 256;
 
-/// The default limit of client connections per loop. Consul deployments can have 10,000 blocking queries at one node, so a limit
-/// of 10,000 was too low.
+/// The default limit of client connections per loop. It leaves room for the 10,000 blocking queries that a Consul deployment can
+/// have at one node.
 const DEFAULT_CLIENTS_MAX: usize = 50_000;
 
 /// Startup logs a warning if the open file limit allows fewer client connections per loop than this.
@@ -114,15 +57,15 @@ pub fn files_max() -> u64 {
 /// The limit of client connections per loop: the configured number, or fewer if this process may not open so many files.
 pub fn clients_max(config: &Config) -> usize {
     let files = files_max();
-    let free = files - RESERVED_FILES.min(files / 2);
-    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(free as usize / config.loops.len())
+    let client_files = files - RESERVED_FILES.min(files / 2);
+    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files as usize / config.loops.len())
 }
 
 /// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
 pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     let runtime = match config.runtime {
         Some(Runtime::Epoll) => Runtime::Epoll,
-        Some(wanted) => check_ring(config.loops.len()).map(|()| wanted)?,
+        Some(runtime) => check_ring(config.loops.len()).map(|()| runtime)?,
         None => match check_ring(config.loops.len()) {
             Ok(()) => Runtime::IoUring,
             Err(error) => {
@@ -136,11 +79,11 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     if soft < target_limit {
         set_soft_limit(Resource::Nofile, target_limit);
     }
-    let wanted = recommended_file_limit(config);
-    if hard < wanted {
+    let recommended = recommended_file_limit(config);
+    if hard < recommended {
         tracing::warn!(
             "at most {hard} files may be open, so this node accepts fewer clients than configured; raise the limit with \
-             `ulimit -Hn {wanted}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
+             `ulimit -Hn {recommended}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
         );
     }
     if let Some(name) = slow_clock_source() {
@@ -194,7 +137,15 @@ pub fn host(edge_count: usize) -> Host {
 /// Checks that io_uring is available and that the locked memory limit allows one ring per loop.
 fn check_ring(loops: usize) -> Result<(), StartError> {
     probe_ring()?;
-    check_locked_memory(loops)
+    let required = locked_bytes(loops) as u64;
+    let (soft, hard) = get_rlimit(Resource::Memlock);
+    if hard < required {
+        return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required.div_ceil(1024) });
+    }
+    if soft < required {
+        set_soft_limit(Resource::Memlock, hard);
+    }
+    Ok(())
 }
 
 /// Checks that io_uring is available, and diagnoses the cause if it is not.
@@ -220,18 +171,6 @@ pub fn probe_ring() -> Result<(), StartError> {
     })
 }
 
-fn check_locked_memory(loops: usize) -> Result<(), StartError> {
-    let required = locked_bytes(loops) as u64;
-    let (soft, hard) = get_rlimit(Resource::Memlock);
-    if hard < required {
-        return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required.div_ceil(1024) });
-    }
-    if soft < required {
-        set_soft_limit(Resource::Memlock, hard);
-    }
-    Ok(())
-}
-
 #[derive(Debug)]
 pub struct Listeners {
     pub doors: Vec<(Listener, TcpListener)>,
@@ -240,8 +179,8 @@ pub struct Listeners {
     pub admin: Option<TcpListener>,
 }
 
-/// Opens all listeners of a configuration, or returns the first error. A door that is on by default and whose port is taken is
-/// removed from the configuration.
+/// Opens all listeners of a configuration, or returns the first error. Removes an optional listener from the configuration if
+/// its port is in use.
 pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     let mut listeners = Listeners { doors: Vec::new(), datagrams: Vec::new(), admin: None };
     for (door, address) in std::mem::take(&mut config.listen) {
@@ -258,9 +197,9 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
             Some(crate::config::Runtime::Glommio) => Err(io::Error::other("the runtime glommio has no Unix sockets")),
             _ => crate::socket::listen_unix(path),
         };
-        let bind_result = retry_while_busy(listen, is_address_in_use)
+        let listener = retry_while_busy(listen, is_address_in_use)
             .map_err(|error| StartError::ListenUnix { path: path.clone(), error })?;
-        listeners.doors.push((*door, bind_result));
+        listeners.doors.push((*door, listener));
     }
     if let Some(address) = config.admin {
         listeners.admin = bind_or_skip(config, "admin", address)?;
@@ -302,7 +241,7 @@ pub fn door_name(listener: Listener) -> &'static str {
 }
 
 /// Returns the clock source's name if reading it takes a system call.
-fn slow_clock_source() -> Option<Arc<str>> {
+fn slow_clock_source() -> Option<String> {
     let path = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
     let name = std::fs::read_to_string(path).ok()?;
     let fast_sources = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "arch_sys_counter"];
@@ -336,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_names_its_door() {
+    fn the_error_for_a_used_port_names_its_flag() {
         let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = occupied.local_addr().unwrap();
         let mut args = Args { admin: Some(([127, 0, 0, 1], 0).into()), ..Args::default() };

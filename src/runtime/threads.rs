@@ -50,7 +50,7 @@ impl LoopThreads {
             }
             crate::budget::count_in_batches();
             let result = super::run(runtime, setup, build());
-            request_stop(); // When one loop ends, all must.
+            request_stop(); // The node cannot run without this loop, so stop the other loops too.
             result.map_err(LoopError::Io).and_then(exit_result)
         };
         let thread = spawn(&spec.name, body)?;
@@ -62,8 +62,15 @@ impl LoopThreads {
     /// during the shutdown exits the process immediately.
     pub fn wait(self) -> Result<(), ServeError> {
         let signal = next_signal();
-        let exited = self.threads.iter().any(|event_loop| event_loop.thread.is_finished());
-        tracing::info!("stopping {}", if exited { "because a loop has ended" } else { describe_signal(signal) });
+        let has_loop_exited = self.threads.iter().any(|event_loop| event_loop.thread.is_finished());
+        tracing::info!(
+            "stopping {}",
+            match signal {
+                _ if has_loop_exited => "because a loop has ended",
+                libc::SIGINT => "on Ctrl-C",
+                _ => "on TERM",
+            }
+        );
         std::thread::spawn(move || {
             // Each exiting loop sends another SIGTERM, so only SIGINT counts here.
             while next_signal() == libc::SIGTERM {}
@@ -73,8 +80,8 @@ impl LoopThreads {
         let mut result = Ok(());
         for LoopThread { name, waker, thread } in self.threads {
             waker.stop();
-            let exited = thread.join().unwrap_or(Err(LoopError::Panicked));
-            result = result.and(exited.map_err(|error| ServeError::Loop { name, error }));
+            let loop_result = thread.join().unwrap_or(Err(LoopError::Panicked));
+            result = result.and(loop_result.map_err(|error| ServeError::Loop { name, error }));
         }
         result
     }
@@ -125,10 +132,6 @@ fn next_signal() -> libc::c_int {
     // SAFETY: both pointers refer to live values.
     assert_eq!(unsafe { libc::sigwait(&set, &mut signal) }, 0);
     signal
-}
-
-fn describe_signal(signal: libc::c_int) -> &'static str {
-    if signal == libc::SIGINT { "on Ctrl-C" } else { "on TERM" }
 }
 
 /// Pins this thread to one core. If the core does not exist, that is logged, and the thread stays unpinned.

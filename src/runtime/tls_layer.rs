@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_base::ports::{CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
-use quorate_base::{ANYBODY, Block, ConnId, Identity, Nanos, checksum};
+use quorate_base::{ANYBODY, Block, ConnId, Nanos, checksum};
 use quorate_doors::{Budget, Charge};
 use quorate_observe::{Audit, AuditEvent, LoopCounters, Throttle};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
@@ -40,20 +40,16 @@ pub struct TlsLayer<S> {
 impl<S> TlsLayer<S> {
     pub fn new(stage_group: S, keys: Option<Arc<KeyRing>>, counters: Arc<LoopCounters>, budget: Budget) -> TlsLayer<S> {
         let tls = keys.map(|keys| {
-            let (connections, plaintext) = (Vec::new(), Vec::new());
-            let (unauthenticated, throttle) = (UnauthenticatedPeers::default(), Throttle::default());
-            let (deadlines, audit) = (VecDeque::new(), Audit::default());
-            let keys_version = keys.version();
             Box::new(TlsState {
+                keys_version: keys.version(),
                 keys,
-                keys_version,
                 counters,
-                connections,
-                deadlines,
-                unauthenticated,
-                throttle,
-                plaintext,
-                audit,
+                connections: Vec::new(),
+                deadlines: VecDeque::new(),
+                unauthenticated: UnauthenticatedPeers::default(),
+                throttle: Throttle::default(),
+                plaintext: Vec::new(),
+                audit: Audit::default(),
                 budget,
                 eviction_cursor: 0,
             })
@@ -93,12 +89,12 @@ struct TlsConn {
     conn: ConnId,
     session: Connection,
     state: ConnState,
-    /// The connection was dialled, or accepted on the peer port, so the remote end is a member or claims to be one.
+    /// Whether the remote end is a member or claims to be one: the connection was dialled, or accepted on the peer port.
     is_peer: bool,
     /// The stage group's send buffer. Its content has been copied into the session. The buffer is returned once that content has
     /// been sent.
     pending_buffer: Option<Vec<u8>>,
-    /// The send in flight includes the end of `pending_buffer`.
+    /// Whether the send in flight includes the end of `pending_buffer`.
     is_sending_pending: bool,
     is_sending: bool,
     /// The ciphertext buffer, kept for reuse between sends.
@@ -141,16 +137,14 @@ impl<S: StageGroup> TlsLayer<S> {
     }
 
     fn is_tls(&self, conn: ConnId) -> bool {
-        let conn_in_slot =
-            |tls: &TlsState| tls.connections.get(conn.slot as usize)?.as_ref().map(|tls_conn| tls_conn.conn);
-        self.tls.as_deref().and_then(conn_in_slot) == Some(conn)
+        self.tls.as_deref().is_some_and(|tls| tls.get(conn).is_some())
     }
 
     fn on_ciphertext<P: Ports>(&mut self, now: Nanos, conn: ConnId, mut bytes: &[u8], ports: &mut P) {
         while !bytes.is_empty() {
             let Some(tls) = self.tls.as_deref_mut() else { return };
             let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
-            let offered = bytes.len();
+            let input_len = bytes.len();
             let consumed = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
             if matches!(consumed, Ok(0)) {
                 // The session consumes no input after close_notify. Close the connection, or this loop would never end.
@@ -163,20 +157,28 @@ impl<S: StageGroup> TlsLayer<S> {
             }
             let has_plaintext = processed.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
             tls_conn.incomplete_bytes =
-                if has_plaintext { 0 } else { tls_conn.incomplete_bytes + offered - bytes.len() };
+                if has_plaintext { 0 } else { tls_conn.incomplete_bytes + input_len - bytes.len() };
             let has_grown = tls_conn.incomplete_bytes > tls_conn.incomplete_bytes_max && !tls_conn.is_peer;
             tls_conn.incomplete_bytes_max = tls_conn.incomplete_bytes_max.max(tls_conn.incomplete_bytes);
             let state = tls_conn.state;
-            let handshake_done = tls_conn.state.is_handshaking() && !tls_conn.session.is_handshaking();
+            let is_handshake_done = tls_conn.state.is_handshaking() && !tls_conn.session.is_handshaking();
             tls_conn.flush(ports);
-            if handshake_done {
+            if is_handshake_done {
                 let is_verified = !tls_conn.is_peer || tls.keys.current().trust.is_some();
                 let identity = tls::identity(tls_conn.session.peer_certificates().filter(|_| is_verified));
-                (tls_conn.state, tls_conn.charge, tls_conn.incomplete_bytes) = (ConnState::Open, None, 0);
+                tls_conn.state = ConnState::Open;
+                tls_conn.charge = None;
+                tls_conn.incomplete_bytes = 0;
                 tls.unauthenticated.remove(conn);
                 tls.counters.handshakes.add(1);
-                self.on_handshake_done(now, conn, state, identity, ports);
+                let event = match state {
+                    ConnState::Accepted { listener, from } => NetEvent::Accepted { conn, listener, from, identity },
+                    ConnState::Dialled { token } => NetEvent::Dialled { token, conn, identity },
+                    ConnState::Open | ConnState::Closing => unreachable!("a handshake completes only once"),
+                };
+                self.dispatch(now, event, ports);
             } else if has_grown && state == ConnState::Open {
+                // An empty event makes the stage group account for the larger input buffer.
                 self.dispatch(now, NetEvent::Bytes { conn, bytes: &[] }, ports);
             } else if has_grown {
                 self.charge(now, conn, ports);
@@ -198,30 +200,11 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    fn on_handshake_done<P: Ports>(
-        &mut self,
-        now: Nanos,
-        conn: ConnId,
-        state: ConnState,
-        identity: Option<Arc<Identity>>,
-        ports: &mut P,
-    ) {
-        match state {
-            ConnState::Accepted { listener, from } => {
-                self.dispatch(now, NetEvent::Accepted { conn, listener, from, identity }, ports)
-            }
-            ConnState::Dialled { token } => self.dispatch(now, NetEvent::Dialled { token, conn, identity }, ports),
-            ConnState::Open | ConnState::Closing => unreachable!("a handshake completes only once"),
-        }
-    }
-
     /// Passes decrypted bytes to the stage group.
     fn deliver_plaintext<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(tls_conn) = find_conn(&mut tls.connections, conn).filter(|tls_conn| tls_conn.state == ConnState::Open)
-        else {
-            return;
-        };
+        let tls_conn = find_conn(&mut tls.connections, conn);
+        let Some(tls_conn) = tls_conn.filter(|tls_conn| tls_conn.state == ConnState::Open) else { return };
         let mut plaintext = std::mem::take(&mut tls.plaintext);
         plaintext.clear();
         // The read stops at `WouldBlock` or at the peer's close_notify. In the second case the peer closes its socket next.
@@ -240,17 +223,12 @@ impl<S: StageGroup> TlsLayer<S> {
         let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
         tls_conn.flush(ports);
         let state = tls_conn.state;
-        tls.connections[conn.slot as usize] = None;
+        tls.remove(conn, state);
         ports.close(conn);
-        if state.is_handshaking() {
-            tls.counters.handshakes_failed.add(1);
-        }
-        tls.unauthenticated.remove(conn);
         match state {
             ConnState::Accepted { listener: Listener::PEERS, from } => {
-                if let Some(suppressed) =
-                    tls.throttle.record(now, "accepted", (from.ip(), checksum::hash64(reason.as_bytes())))
-                {
+                let key = (from.ip(), checksum::hash64(reason.as_bytes()));
+                if let Some(suppressed) = tls.throttle.record(now, "accepted", key) {
                     tracing::warn!(%from, reason, suppressed, "a peer failed to authenticate");
                 }
             }
@@ -291,14 +269,8 @@ impl<S: StageGroup> TlsLayer<S> {
 
     fn on_closed<P: Ports>(&mut self, now: Nanos, conn: ConnId, reason: CloseReason, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(state) = find_conn(&mut tls.connections, conn).map(|tls_conn| tls_conn.state) else {
-            return;
-        };
-        tls.unauthenticated.remove(conn);
-        tls.connections[conn.slot as usize] = None;
-        if state.is_handshaking() {
-            tls.counters.handshakes_failed.add(1);
-        }
+        let Some(state) = tls.get(conn).map(|tls_conn| tls_conn.state) else { return };
+        tls.remove(conn, state);
         match state {
             ConnState::Open => self.dispatch(now, NetEvent::Closed { conn, reason }, ports),
             // The peer accepted the TCP connection, so its process is alive and the reason must not be `Refused`.
@@ -311,9 +283,7 @@ impl<S: StageGroup> TlsLayer<S> {
 
     /// After a reload of the keys, closes the connections of peers whose certificates are now revoked.
     fn close_revoked<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
-        let Some(tls) = self.tls.as_deref_mut().filter(|tls| tls.keys.version() != tls.keys_version) else {
-            return;
-        };
+        let Some(tls) = self.tls.as_deref_mut().filter(|tls| tls.keys.version() != tls.keys_version) else { return };
         tls.keys_version = tls.keys.version();
         let Some(trust) = tls.keys.current().trust.clone() else { return };
         let peers =
@@ -328,14 +298,15 @@ impl<S: StageGroup> TlsLayer<S> {
 
     /// Closes connections whose handshake or shutdown has timed out. Returns the next deadline.
     fn expire_deadlines<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Nanos {
-        while let Some(tls) = self.tls.as_deref_mut() {
-            let Some(&(deadline, conn)) = tls.deadlines.front() else { break };
+        while let Some(tls) = self.tls.as_deref_mut()
+            && let Some(&(deadline, conn)) = tls.deadlines.front()
+        {
             if deadline > now {
                 return deadline;
             }
             tls.deadlines.pop_front();
             tls.eviction_cursor = tls.eviction_cursor.saturating_sub(1);
-            if find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| tls_conn.state != ConnState::Open) {
+            if tls.get(conn).is_some_and(|tls_conn| tls_conn.state != ConnState::Open) {
                 self.fail(now, conn, "the handshake timed out", ports);
             }
         }
@@ -345,42 +316,31 @@ impl<S: StageGroup> TlsLayer<S> {
 
 impl<S: StageGroup> StageGroup for TlsLayer<S> {
     fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
-        let Some(tls) = self.tls.as_deref_mut() else {
-            return self.stage_group.on_net(now, event, &mut TlsPorts { now, ports, tls: None });
-        };
+        let Some(tls) = self.tls.as_deref_mut() else { return self.dispatch(now, event, ports) };
         match event {
             NetEvent::Accepted { conn, listener, from, .. } => {
-                match tls.keys.current().for_listener(listener) {
-                    None => self.dispatch(now, event, ports),
-                    Some(config) => match ServerConnection::new(config.clone()) {
-                        Ok(session) => {
-                            tls.insert(now, conn, session.into(), ConnState::Accepted { listener, from });
-                            let oldest =
-                                if listener == Listener::PEERS { tls.unauthenticated.admit(now, conn) } else { None };
-                            if let Some(oldest) = oldest {
-                                self.fail(now, oldest, "too many handshakes are pending", ports);
-                            }
-                            self.charge(now, conn, ports);
-                        }
-                        Err(_) => ports.close(conn), // Unexpected: the configuration was validated at startup.
-                    },
+                let config = tls.keys.current().for_listener(listener).cloned();
+                let Some(config) = config else { return self.dispatch(now, event, ports) };
+                // A failure is not expected, because the configuration was validated when it was loaded.
+                let Ok(session) = ServerConnection::new(config) else { return ports.close(conn) };
+                tls.insert(now, conn, session.into(), ConnState::Accepted { listener, from });
+                if listener == Listener::PEERS
+                    && let Some(oldest) = tls.unauthenticated.admit(now, conn)
+                {
+                    self.fail(now, oldest, "too many handshakes are pending", ports);
                 }
+                self.charge(now, conn, ports);
             }
-            NetEvent::Dialled { token, conn, .. } => match tls.keys.current().outbound.clone() {
-                None => self.dispatch(now, event, ports),
+            NetEvent::Dialled { token, conn, .. } => {
+                let Some(config) = tls.keys.current().outbound.clone() else { return self.dispatch(now, event, ports) };
                 // The server name is a placeholder and is not checked. The certificate identifies the node.
-                Some(config) => match ClientConnection::new(config, IpAddr::V4(Ipv4Addr::UNSPECIFIED).into()) {
-                    Ok(session) => {
-                        tls.insert(now, conn, session.into(), ConnState::Dialled { token });
-                        find_conn(&mut tls.connections, conn).expect("it was just inserted").flush(ports);
-                    }
-                    Err(_) => ports.close(conn),
-                },
-            },
-            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => self.on_ciphertext(now, conn, bytes, ports),
-            NetEvent::Sent { conn, buffer } if self.is_tls(conn) => {
-                self.on_ciphertext_sent(now, conn, buffer, ports);
+                let server_name = IpAddr::V4(Ipv4Addr::UNSPECIFIED).into();
+                let Ok(session) = ClientConnection::new(config, server_name) else { return ports.close(conn) };
+                tls.insert(now, conn, session.into(), ConnState::Dialled { token });
+                find_conn(&mut tls.connections, conn).expect("it was just inserted").flush(ports);
             }
+            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => self.on_ciphertext(now, conn, bytes, ports),
+            NetEvent::Sent { conn, buffer } if self.is_tls(conn) => self.on_ciphertext_sent(now, conn, buffer, ports),
             NetEvent::Closed { conn, reason } if self.is_tls(conn) => self.on_closed(now, conn, reason, ports),
             event => self.dispatch(now, event, ports),
         }
@@ -428,6 +388,19 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
 }
 
 impl TlsState {
+    fn get(&self, conn: ConnId) -> Option<&TlsConn> {
+        self.connections.get(conn.slot as usize)?.as_deref().filter(|tls_conn| tls_conn.conn == conn)
+    }
+
+    /// Removes a connection that has failed or ended in `state`.
+    fn remove(&mut self, conn: ConnId, state: ConnState) {
+        self.connections[conn.slot as usize] = None;
+        self.unauthenticated.remove(conn);
+        if state.is_handshaking() {
+            self.counters.handshakes_failed.add(1);
+        }
+    }
+
     fn insert(&mut self, now: Nanos, conn: ConnId, mut session: Connection, state: ConnState) {
         session.set_buffer_limit(None); // The stage group limits its own output.
         let slot = conn.slot as usize;
@@ -436,16 +409,15 @@ impl TlsState {
         }
         let is_peer =
             matches!(state, ConnState::Dialled { .. } | ConnState::Accepted { listener: Listener::PEERS, .. });
-        let (pending_buffer, spare_buffer) = (None, Vec::new());
         let tls_conn = TlsConn {
             conn,
             session,
             state,
             is_peer,
-            pending_buffer,
+            pending_buffer: None,
             is_sending_pending: false,
             is_sending: false,
-            spare_buffer,
+            spare_buffer: Vec::new(),
             incomplete_bytes: 0,
             incomplete_bytes_max: 0,
             charge: None,
@@ -473,8 +445,8 @@ impl TlsConn {
 
     /// Charges this session and its output to `budget`. Returns false if they do not fit. Peers have limits of their own.
     fn charge_to(&mut self, budget: &Budget) -> bool {
-        let bytes = self.memory_bytes()
-            + self.pending_buffer.as_ref().map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());
+        let output_bytes = self.pending_buffer.as_ref().map_or(0, |buffer| buffer.capacity() + buffer.len());
+        let bytes = self.memory_bytes() + output_bytes;
         self.is_peer || self.charge.get_or_insert_with(|| budget.charge()).grow_to(bytes)
     }
 
@@ -486,15 +458,12 @@ impl TlsConn {
         let mut out = std::mem::take(&mut self.spare_buffer);
         out.clear();
         // Reserve extra space for the header and the tag that TLS adds to each record of up to 16 KiB.
-        out.reserve_exact(
-            self.pending_buffer
-                .as_ref()
-                .map_or(0, |pending_buffer| pending_buffer.len() + pending_buffer.len() / 512 + 64),
-        );
+        out.reserve_exact(self.pending_buffer.as_ref().map_or(0, |buffer| buffer.len() + buffer.len() / 512 + 64));
         while self.session.wants_write() {
             self.session.write_tls(&mut out).expect("writing to a vector cannot fail");
         }
-        (self.is_sending, self.is_sending_pending) = (true, self.pending_buffer.is_some());
+        self.is_sending = true;
+        self.is_sending_pending = self.pending_buffer.is_some();
         net.send(self.conn, out);
     }
 }
@@ -510,8 +479,7 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
     }
 
     fn tls_bytes(&self, conn: ConnId) -> usize {
-        let tls_conn = self.tls.as_deref().and_then(|tls| tls.connections.get(conn.slot as usize)?.as_deref());
-        tls_conn.filter(|tls_conn| tls_conn.conn == conn).map_or(0, TlsConn::memory_bytes)
+        self.tls.as_deref().and_then(|tls| tls.get(conn)).map_or(0, TlsConn::memory_bytes)
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
@@ -527,9 +495,7 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
     }
 
     fn abort(&mut self, conn: ConnId) {
-        if let Some(tls) = self.tls.as_deref_mut()
-            && find_conn(&mut tls.connections, conn).is_some()
-        {
+        if let Some(tls) = self.tls.as_deref_mut().filter(|tls| tls.get(conn).is_some()) {
             tls.connections[conn.slot as usize] = None;
         }
         self.ports.abort(conn);

@@ -27,12 +27,8 @@ pub struct LoopWaker {
 impl LoopWaker {
     pub fn new() -> io::Result<Arc<LoopWaker>> {
         let eventfd = File::from(eventfd(0, EventfdFlags::CLOEXEC)?);
-        Ok(Arc::new(LoopWaker {
-            state: AtomicU8::new(AWAKE),
-            stop_requested: AtomicBool::new(false),
-            eventfd,
-            task_waker: Mutex::new(None),
-        }))
+        let (stop_requested, task_waker) = Default::default();
+        Ok(Arc::new(LoopWaker { state: AtomicU8::new(AWAKE), stop_requested, eventfd, task_waker }))
     }
 
     /// Requests that the loop stop its stage group.

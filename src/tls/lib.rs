@@ -64,6 +64,10 @@ fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     }
 }
 
+fn load_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    PrivateKeyDer::from_pem_file(file).map_err(|error| tls_error(file, format!("no private key can be read: {error}")))
+}
+
 /// Builds the configuration for a client of a door. `ca` holds the CA certificates for the servers. `client_cert` is the client's
 /// certificate file and key file.
 pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, TlsError> {
@@ -76,9 +80,7 @@ pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<A
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let Some((cert, key)) = client_cert else { return Ok(Arc::new(config.with_no_client_auth())) };
-    let result = PrivateKeyDer::from_pem_file(key);
-    let private_key = result.map_err(|error| tls_error(key, format!("no private key can be read: {error}")))?;
-    let config = config.with_client_auth_cert(load_certificates(cert)?, private_key);
+    let config = config.with_client_auth_cert(load_certificates(cert)?, load_private_key(key)?);
     Ok(Arc::new(config.map_err(|e| tls_error(key, format!("not the key of {}: {e}", cert.display())))?))
 }
 

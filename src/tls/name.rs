@@ -74,7 +74,7 @@ mod tests {
         [&[tag, content.len() as u8], content].concat()
     }
 
-    fn pair(oid: &[u8], kind: u8, value: &[u8]) -> Vec<u8> {
+    fn attribute(oid: &[u8], kind: u8, value: &[u8]) -> Vec<u8> {
         element(SET, &element(SEQUENCE, &[element(OID, oid), element(kind, value)].concat()))
     }
 
@@ -84,25 +84,26 @@ mod tests {
 
     #[test]
     fn names_are_formatted_as_the_standard_specifies() {
-        let name =
-            [pair(&[0x55, 4, 6], 19, b"DE"), pair(&[0x55, 4, 10], 12, b"a,b"), pair(&[0x55, 4, 3], 12, b" ann ")];
+        let name = [
+            attribute(&[0x55, 4, 6], 19, b"DE"),
+            attribute(&[0x55, 4, 10], 12, b"a,b"),
+            attribute(&[0x55, 4, 3], 12, b" ann "),
+        ];
         assert_eq!(format_sets(&name.concat()).unwrap(), "CN=\\ ann\\ ,O=a\\,b,C=DE");
-        let unknown_attribute = pair(&[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 9, 1], 22, b"a@b");
+        let unknown_attribute = attribute(&[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 9, 1], 22, b"a@b");
         assert_eq!(format_sets(&unknown_attribute).unwrap(), "1.2.840.113549.1.9.1=#1603614062");
         assert_eq!(format_sets(b""), Some(String::new()));
     }
 
     #[test]
     fn malformed_names_are_rejected() {
-        let valid_name = pair(&[0x55, 4, 3], 12, b"ann");
+        let valid_name = attribute(&[0x55, 4, 3], 12, b"ann");
         for end in 1..valid_name.len() {
             assert_eq!(format_sets(&valid_name[..end]), None, "{end}");
         }
         assert_eq!(format_sets(&[0x30, 0]), None);
-        assert_eq!(
-            format_sets(&[valid_name, element(SET, &element(SEQUENCE, &element(OID, &[0x55, 4, 3])))].concat()),
-            None
-        );
+        let without_value = element(SET, &element(SEQUENCE, &element(OID, &[0x55, 4, 3])));
+        assert_eq!(format_sets(&[valid_name, without_value].concat()), None);
         assert_eq!(format_sets(&[SET, 0x85, 1, 1, 1, 1, 1]), None);
     }
 }

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use quorate_base::{Identity, NodeId};
 use rustls::client::Resumption;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
 use crate::{
-    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error, load_certificates, name,
-    provider, tls_error,
+    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error, load_certificates,
+    load_private_key, name, provider, tls_error,
 };
 
 /// The TLS settings of a node. `cert` holds the node's certificate, followed by any intermediates.
@@ -24,7 +23,7 @@ pub struct TlsOptions {
     pub ca: Option<PathBuf>,
     /// The file of certificate revocation lists (CRLs).
     pub crl: Option<PathBuf>,
-    /// Accepts only TLS 1.3.
+    /// Whether only TLS 1.3 is accepted.
     pub tls13_only: bool,
     /// The names that remote certificates must have.
     pub allowed_names: AllowedNames,
@@ -47,10 +46,7 @@ const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 impl TlsOptions {
     pub fn files(&self) -> impl Iterator<Item = &Path> {
-        [Some(&self.cert), Some(&self.key), self.ca.as_ref(), self.crl.as_ref()]
-            .into_iter()
-            .flatten()
-            .map(|file| &**file)
+        [&self.cert, &self.key].into_iter().chain(&self.ca).chain(&self.crl).map(PathBuf::as_path)
     }
 
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
@@ -61,8 +57,7 @@ impl TlsOptions {
 impl Credentials {
     /// Reads the files, and checks that the key belongs to the certificate.
     pub fn load(options: &TlsOptions) -> Result<Credentials, TlsError> {
-        let key = PrivateKeyDer::from_pem_file(&options.key)
-            .map_err(|error| tls_error(&options.key, format!("no private key can be read: {error}")))?;
+        let key = load_private_key(&options.key)?;
         let chain = load_certificates(&options.cert)?;
         let trust = options.ca.as_ref().map(|ca| TrustStore::load(ca, options.crl.as_deref()).map(Arc::new));
         let credentials = Credentials { options: options.clone(), chain, key, trust: trust.transpose()? };
@@ -77,13 +72,9 @@ impl Credentials {
         roots.and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now())).map_err(|error| {
             let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
             let error = describe_error(&error);
-            tls_error(
-                &self.options.cert,
-                format!(
-                    "verification against the CA in {ca} failed: {error}; have that CA issue \
-                a new certificate"
-                ),
-            )
+            let reason =
+                format!("verification against the CA in {ca} failed: {error}; have that CA issue a new certificate");
+            tls_error(&self.options.cert, reason)
         })
     }
 

@@ -76,10 +76,8 @@ impl Read for Socket {
                 }
             }
             if session.read_tls(stream)? == 0 && session.is_handshaking() {
-                return Err(io::Error::new(
-                    ErrorKind::UnexpectedEof,
-                    "it closed the connection during the TLS handshake",
-                ));
+                let message = "it closed the connection during the TLS handshake";
+                return Err(io::Error::new(ErrorKind::UnexpectedEof, message));
             }
             if let Err(error) = session.process_new_packets() {
                 let _ = session.write_tls(stream); // Sends the alert.

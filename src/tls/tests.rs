@@ -52,7 +52,8 @@ fn only_an_authority_issues_certificates() {
     ] {
         let (case, key) = (format!("{is_ca:?} with {usages:?}"), KeyPair::generate().unwrap());
         let mut issuer_params = params("listed");
-        (issuer_params.is_ca, issuer_params.key_usages) = (is_ca, usages);
+        issuer_params.is_ca = is_ca;
+        issuer_params.key_usages = usages;
         let issuer_cert = issuer_params.self_signed(&key).unwrap();
         let issued_cert = params("root").signed_by(&key, &Issuer::from_params(&issuer_params, &key)).unwrap();
         for extra_pem in ["", &other_ca] {

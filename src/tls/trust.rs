@@ -100,26 +100,21 @@ impl TrustStore {
         let Some((end_entity, intermediates)) = chain.split_first().filter(|_| self.revocations.is_some()) else {
             return false;
         };
-        let errors = [
-            self.client_verifier
-                .verifier_for(end_entity)
-                .and_then(|verifier| verifier.verify_client_cert(end_entity, intermediates, UnixTime::now()))
-                .err(),
-            self.server_verifier
-                .verify_server_cert(end_entity, intermediates, &placeholder_name(), &[], UnixTime::now())
-                .err(),
-        ];
-        errors.contains(&Some(CertificateError::Revoked.into()))
+        let now = UnixTime::now();
+        let verifier = self.client_verifier.verifier_for(end_entity);
+        let as_client = verifier.and_then(|verifier| verifier.verify_client_cert(end_entity, intermediates, now));
+        let as_server =
+            self.server_verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), &[], now);
+        [as_client.err(), as_server.err()].contains(&Some(CertificateError::Revoked.into()))
     }
 
     pub fn describe(&self) -> Vec<CertInfo> {
-        let authorities = self.authorities.iter();
-        let authorities = authorities.map(|cert| cert_info::describe_cert("authority", &self.ca, cert));
-        let lists = self
-            .revocations
-            .iter()
-            .flat_map(|(file, lists)| lists.iter().filter_map(|list| cert_info::describe_crl(file, list)));
-        authorities.chain(lists).collect()
+        let describe_ca = |cert| cert_info::describe_cert("authority", &self.ca, cert);
+        let mut descriptions: Vec<CertInfo> = self.authorities.iter().map(describe_ca).collect();
+        if let Some((file, lists)) = &self.revocations {
+            descriptions.extend(lists.iter().filter_map(|list| cert_info::describe_crl(file, list)));
+        }
+        descriptions
     }
 }
 
@@ -142,12 +137,10 @@ fn load_crls(
         return Err(tls_error(file, "it contains no revocation list in PEM or DER format"));
     }
     for list in &lists {
-        let issuer = cert_info::crl_issuer(list).ok_or_else(|| {
-            tls_error(
-                file,
-                "it contains no revocation list of version 2, which openssl creates with `crl_extensions` and a `crlnumber`",
-            )
-        })?;
+        let Some(issuer) = cert_info::crl_issuer(list) else {
+            let reason = "it contains no revocation list of version 2, which openssl creates with `crl_extensions` and a `crlnumber`";
+            return Err(tls_error(file, reason));
+        };
         if !authorities.iter().any(|authority| cert_info::subject(authority) == Some(issuer)) {
             let (issuer, ca) = (super::name::format_rfc2253(issuer).unwrap_or_default(), ca.display());
             return Err(tls_error(file, format!("its issuer {issuer:?} is not in {ca}; add that certificate there")));
@@ -157,8 +150,8 @@ fn load_crls(
 }
 
 /// Whether a listed certificate was rejected only because it is a CA certificate, as `openssl req -x509` creates by default. Go
-/// accepts such certificates. That is safe, because the key's owner could issue any certificate. An expired certificate fails
-/// with a different error.
+/// accepts such certificates. Accepting them is safe, because the key's owner could issue any certificate anyway. An expired
+/// certificate fails with a different error.
 fn is_listed_ca<V: ?Sized>(verifiers: &Verifiers<V>, end_entity: &CertificateDer<'_>, error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(end_entity)
 }
@@ -243,19 +236,16 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // rustls checks the server name last, so a name mismatch means that all other checks have passed.
-        let result = self
-            .verifier
-            .as_ref()
-            .map(|verifier| verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), ocsp, now));
-        match result.transpose() {
-            Ok(_) => {}
-            Err(Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => {}
-            Err(error) if self.verifier.as_ref().is_some_and(|verifier| is_listed_ca(verifier, end_entity, &error)) => {
+        if let Some(verifier) = &self.verifier
+            && let Err(error) = verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), ocsp, now)
+        {
+            use CertificateError::{NotValidForName, NotValidForNameContext};
+            // rustls checks the server name last, so a name mismatch means that all other checks have passed.
+            let is_name_mismatch =
+                matches!(error, Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }));
+            if !is_name_mismatch && !is_listed_ca(verifier, end_entity, &error) {
+                return Err(error);
             }
-            Err(error) => return Err(error),
         }
         self.names.check(end_entity).map(|()| ServerCertVerified::assertion())
     }

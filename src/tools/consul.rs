@@ -18,13 +18,14 @@ mod settings;
 mod tls;
 mod values;
 
+use std::os::unix::fs::DirBuilderExt;
+
 use anyhow::{Context, Result, anyhow, bail};
 use keys::KEYS;
 use quorate_doors::consul::VERSION;
 use quorate_runtime as runtime;
 use raw_settings::HelpRequested;
 use settings::{Settings, StartupPlan};
-use std::os::unix::fs::DirBuilderExt;
 
 use crate::tools::{config_file, error, serve};
 
@@ -35,12 +36,9 @@ pub fn run(args: &[String]) -> Result<()> {
             println!("Consul v{VERSION}\nquorate {}, in its place", env!("CARGO_PKG_VERSION"));
             return Ok(());
         }
-        _ => {
-            bail!(
-                "the only supported Consul command is `agent`; for the others use Consul's own program, which works \
-                with this server"
-            );
-        }
+        _ => bail!(
+            "the only supported Consul command is `agent`; for the others use Consul's own program, which works with this server"
+        ),
     };
     let (settings, warnings) = match read_settings(flags) {
         Ok(parsed) => parsed,
@@ -54,22 +52,16 @@ pub fn run(args: &[String]) -> Result<()> {
     let reload_settings = move || read_settings(&flags);
     if !settings.is_server && !settings.is_dev {
         let config = client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
-        serve::init_logging(config.log_level);
-        config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        return client::run(
-            config,
-            Box::new(move || {
-                reload_settings()
-                    .and_then(|(settings, warnings)| client::AgentConfig::from_settings(settings, warnings))
-            }),
-        );
+        serve::init_logging(config.log_level, &config.warnings);
+        let reload_config = move || {
+            let (settings, warnings) = reload_settings()?;
+            client::AgentConfig::from_settings(settings, warnings)
+        };
+        return client::run(config, Box::new(reload_config));
     }
     runtime::use_huge_pages();
     let mut plan = build_plan(settings, warnings).context(serve::InvalidConfig)?;
-    serve::init_logging(plan.config.log);
-    for warning in &plan.warnings {
-        tracing::warn!("{warning}");
-    }
+    serve::init_logging(plan.config.log, &plan.warnings);
     if plan.is_ephemeral {
         // Fail if the directory already exists, because another user may have prepared it.
         let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
@@ -95,24 +87,19 @@ pub fn run(args: &[String]) -> Result<()> {
 
 /// Returns the settings, and a warning for each setting that has no effect.
 fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
-    let mut settings = Settings::default();
+    let mut settings = Settings::new();
     let warnings = raw_settings::read(flags)?.apply(&mut settings)?;
     Ok((settings, warnings))
 }
 
 fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
-    let extra_args = settings
-        .extra_config
-        .as_deref()
-        .map(|file| config_file::read_args_file(file, "-quorate-config"))
-        .transpose()?;
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut plan = settings.into_plan(extra_args.unwrap_or_default(), cores)?;
+    let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "-quorate-config")?;
+    let mut plan = settings.into_plan(extra_args, config_file::online_cores())?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }
 
-/// Makes sure that the data directory belongs to this server. Formats an empty one.
+/// Ensures that the data directory belongs to this server. Formats an empty directory.
 fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     let data_dir = plan.config.data_dir.clone();
     if serve::load_owner(&mut plan.config)? {

@@ -6,16 +6,20 @@
 mod control;
 mod nodes;
 
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use control::ControlSocket;
-use nodes::{Cluster, Node};
+use nodes::Node;
+use rustix::process::Signal;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::tools::http;
+use crate::tools::http::{self, AdminEndpoint};
+use crate::tools::signals;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -31,8 +35,8 @@ pub struct Args {
     #[arg(long)]
     port_offset: Option<u16>,
     /// Maximum client connections per node [default: as in its configuration]
-    #[arg(long = "max-connections")]
-    connections: Option<usize>,
+    #[arg(long)]
+    max_connections: Option<usize>,
     /// Number of cores among which each node divides its work [default: its share of the machine's]
     #[arg(long)]
     cores: Option<usize>,
@@ -69,31 +73,22 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(args: Args) -> Result<()> {
-    if let Some(Action::Restart { id, program }) = args.action {
-        let program = program.map(|path| path.canonicalize().with_context(|| path.display().to_string()));
+    if let Some(Action::Restart { id, program }) = &args.action {
+        let program = program.as_ref().map(|path| path.canonicalize().with_context(|| path.display().to_string()));
         let program = program.transpose()?.unwrap_or_default();
         let request = format!("restart {id} {}", program.display());
         return control::send_request(&args.data, request.trim()).map(|response| println!("{response}"));
     }
-    block_signals();
-    let dir = args.data;
-    DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(|e| path_error(&dir, e))?;
-    let dir = dir.canonicalize().map_err(|e| path_error(&dir, e))?;
+    let stop_requested = signals::register_flag(&[SIGTERM, SIGINT, SIGHUP])?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&args.data).map_err(|e| path_error(&args.data, e))?;
+    let dir = args.data.canonicalize().map_err(|e| path_error(&args.data, e))?;
     let _lock = lock(&dir)?;
     let _ = std::fs::remove_file(dir.join("cluster.json"));
-    let mut cluster =
-        Cluster::prepare(&dir, args.nodes, args.port_offset, args.connections, args.disk.map(|size| size.0))?;
-    for node in &mut cluster.nodes {
-        node.core_count = args.cores;
-        node.memory = args.memory.map_or(node.memory, |size| size.0);
-    }
+    let specs = nodes::prepare_cluster(&dir, &args)?;
     let control = ControlSocket::open(&dir)?;
 
-    let mut nodes = Vec::new();
-    for node_spec in &cluster.nodes {
-        nodes.push(Node::start(node_spec, nodes::SELF_EXE)?);
-    }
-    if let Err(error) = await_ready(&mut nodes) {
+    let mut nodes = specs.iter().map(|spec| Node::start(spec, nodes::SELF_EXE)).collect::<Result<Vec<_>>>()?;
+    if let Err(error) = await_ready(&mut nodes, &stop_requested) {
         stop(&mut nodes);
         return Err(error);
     }
@@ -101,48 +96,43 @@ pub fn run(args: Args) -> Result<()> {
     print!("{}", format_table(&nodes));
     println!("dashboard: http://{}/#token={}", nodes[0].spec.admin_address(), *nodes::TOKEN);
     println!("ready; {} lists them; Ctrl-C stops them", dir.join("cluster.json").display());
-    while !wait_for_signal(POLL_INTERVAL) {
+    while !stop_requested.load(Ordering::Relaxed) {
         for node in &mut nodes {
             if let Some(exit_status) = node.poll_exit() {
+                let (id, log, dir) = (node.spec.id, node.spec.log.display(), dir.display());
                 eprintln!(
-                    "node {} has died ({exit_status}); its log is {}; start it with `quorate dev restart {} --data {}`",
-                    node.spec.id,
-                    node.spec.log.display(),
-                    node.spec.id,
-                    dir.display()
+                    "node {id} has died ({exit_status}); its log is {log}; start it with `quorate dev restart {id} --data {dir}`"
                 );
             }
         }
         control.serve(|request| restart(&dir, &mut nodes, request));
+        std::thread::sleep(POLL_INTERVAL);
     }
     let _ = std::fs::remove_file(dir.join("cluster.json"));
     stop(&mut nodes);
     Ok(())
 }
 
-fn await_ready(nodes: &mut [Node]) -> Result<()> {
+fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
     let start = Instant::now();
-    let mut ready = vec![false; nodes.len()];
-    while ready.contains(&false) {
-        if wait_for_signal(POLL_INTERVAL) {
+    let mut is_ready = vec![false; nodes.len()];
+    while is_ready.contains(&false) {
+        std::thread::sleep(POLL_INTERVAL);
+        if stop_requested.load(Ordering::Relaxed) {
             bail!("stopped before every node was ready");
         }
         if start.elapsed() > READY_TIMEOUT {
-            let unready: Vec<_> = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready).collect();
+            let unready: Vec<_> = nodes.iter().zip(&is_ready).filter(|(_, is_ready)| !**is_ready).collect();
             let unready: Vec<_> = unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
             bail!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", "));
         }
-        for (node, ready) in nodes.iter_mut().zip(&mut ready) {
+        for (node, is_ready) in nodes.iter_mut().zip(&mut is_ready) {
             if let Some(exit_status) = node.poll_exit() {
                 bail!("node {} did not start ({exit_status}): {}", node.spec.id, node.last_log_line());
             }
-            let response = http::request(
-                &http::AdminEndpoint::plain(node.spec.admin_address()),
-                "GET",
-                "/readyz",
-                Duration::from_secs(2),
-            );
-            *ready = *ready || response.is_ok_and(|(code, _)| code == 200) && node.owns_admin_port();
+            let endpoint = AdminEndpoint::plain(node.spec.admin_address());
+            let response = http::request(&endpoint, "GET", "/readyz", Duration::from_secs(2));
+            *is_ready = *is_ready || response.is_ok_and(|(code, _)| code == 200) && node.owns_admin_port();
         }
     }
     Ok(())
@@ -155,7 +145,7 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
     let id = id.parse::<u8>().ok();
     let node = nodes.iter_mut().find(|node| Some(node.spec.id) == id);
     let node = node.with_context(|| format!("no such node: {request}"))?;
-    // Waits for a process that was just killed: it takes a moment to free its memory.
+    // The process may just have been killed, and needs a moment to free its memory before it exits.
     let start = Instant::now();
     while node.poll_exit().is_none() && node.is_alive() {
         if start.elapsed() > EXIT_TIMEOUT {
@@ -172,14 +162,14 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
 /// Stops all nodes with SIGTERM, so that the leader transfers leadership and clients are notified. Nodes that do not stop in time
 /// are killed.
 fn stop(nodes: &mut [Node]) {
-    nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(libc::SIGTERM));
+    nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(Signal::TERM));
     let start = Instant::now();
     while nodes.iter_mut().any(|node| node.poll_exit().is_none() && node.is_alive()) {
         if start.elapsed() > STOP_TIMEOUT {
-            nodes.iter().filter(|node| node.is_alive()).for_each(|node| {
+            for node in nodes.iter().filter(|node| node.is_alive()) {
                 eprintln!("node {} does not stop; killing it", node.spec.id);
-                node.signal(libc::SIGKILL);
-            });
+                node.signal(Signal::KILL);
+            }
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -207,7 +197,7 @@ fn format_table(nodes: &[Node]) -> String {
 fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("dev.lock");
     let file =
-        OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(|e| path_error(&path, e))?;
+        File::options().write(true).create(true).truncate(false).open(&path).map_err(|e| path_error(&path, e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
@@ -219,29 +209,4 @@ fn lock(dir: &Path) -> Result<File> {
 
 fn path_error(path: &Path, error: impl std::fmt::Display) -> anyhow::Error {
     anyhow!("{}: {error}; check --data", path.display())
-}
-
-const SIGNALS: [libc::c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
-
-fn signal_set() -> libc::sigset_t {
-    // SAFETY: sigemptyset initialises the set before sigaddset changes it.
-    unsafe {
-        let mut set = std::mem::zeroed();
-        libc::sigemptyset(&mut set);
-        SIGNALS.iter().for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
-        set
-    }
-}
-
-fn block_signals() {
-    // SAFETY: the set is live and only read.
-    let result = unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &signal_set(), std::ptr::null_mut()) };
-    assert_eq!(result, 0);
-}
-
-/// Waits up to `timeout` for a stop signal. Returns whether one arrived.
-fn wait_for_signal(timeout: Duration) -> bool {
-    let timespec = libc::timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
-    // SAFETY: the set and the timeout are valid and only read. The `siginfo` pointer may be null.
-    unsafe { libc::sigtimedwait(&signal_set(), std::ptr::null_mut(), &timespec) > 0 }
 }

@@ -12,20 +12,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use quorate_runtime::config::{self, Config};
+pub use ports::{has_socket, listening_sockets};
+use quorate_runtime::admin::json;
+use quorate_runtime::config::Config;
 use quorate_runtime::{self as runtime, DataDir, DirError, admin};
 use quorate_tls as tls;
 use quorate_wire::date;
 use serde_json::{Value, json};
 
+use crate::tools::config_file::ConfigArgs;
 use crate::tools::http::{self, AdminEndpoint};
-use crate::tools::status::{array_items, exit_code};
+use crate::tools::status::exit_code;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The node's configuration file.
-    #[arg(long)]
-    config: Option<PathBuf>,
     /// Print the findings as one JSON object.
     #[arg(long)]
     json: bool,
@@ -37,7 +37,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", requires = "bundle")]
     logs: Vec<PathBuf>,
     #[command(flatten)]
-    keys: config::Args,
+    node: ConfigArgs,
 }
 
 /// All findings, including those that need no action.
@@ -75,12 +75,10 @@ impl Report {
 
     fn render(&self) -> String {
         let line = |finding: &Value| {
-            let text = |key: &str| finding[key].as_str().unwrap_or_default();
-            let remedy = if text("remedy").is_empty() { "" } else { "\n" };
-            format!("{:<8} {}: {}{remedy}{:9}{}", text("severity"), text("topic"), text("message"), "", text("remedy"))
-                .trim_end()
-                .to_owned()
-                + "\n"
+            let text = |key: &str| json::text(&finding[key]);
+            let lines =
+                format!("{:<8} {}: {}\n{:9}{}", text("severity"), text("topic"), text("message"), "", text("remedy"));
+            format!("{}\n", lines.trim_end())
         };
         self.0.iter().map(line).collect()
     }
@@ -88,12 +86,12 @@ impl Report {
 
 /// Runs the checks. The exit status has the same meaning as for `quorate status`.
 pub fn run(args: Args) -> Result<ExitCode> {
-    let config = super::config_file::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
+    let config = args.node.load()?;
     let mut report = Report::default();
-    let node = admin_endpoint(&config);
-    let fetch = |path: &str| fetch_page(node.as_ref().context("it has no admin port")?, path);
-    let running = RunningNode::find(&config, node.as_ref());
-    if let Some(RunningNode { pid }) = &running {
+    let endpoint = admin_endpoint(&config);
+    let fetch = |path: &str| fetch_page(endpoint.as_ref().context("it has no admin port")?, path);
+    let running_node = RunningNode::find(&config, endpoint.as_ref());
+    if let Some(RunningNode { pid }) = &running_node {
         let process = pid.map_or("another user's process".into(), |pid| format!("process {pid}"));
         report.ok("node", format!("node {} runs here, as {process}", config.node));
     }
@@ -101,12 +99,12 @@ pub fn run(args: Args) -> Result<ExitCode> {
     disk::check_space(&config, &mut report);
     host::check_clock(&mut report);
     host::check_io_uring(&config, &mut report);
-    host::check_limits(&config, running.as_ref().and_then(|node| node.pid), &mut report);
-    ports::check(&config, running.as_ref(), &mut report);
+    host::check_limits(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);
+    ports::check(&config, running_node.as_ref(), &mut report);
     check_credentials(&config, &mut report);
     match &fetch("/cluster") {
         Ok(text) => add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report),
-        Err(error) if running.is_some() => {
+        Err(error) if running_node.is_some() => {
             report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
         }
         Err(_) => report.info("cluster", "no node of this configuration runs here: only the host was checked", ""),
@@ -120,7 +118,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     if let Some(file) = &args.bundle {
         let pages = ["/status", "/cluster", "/metrics", "/log"]
             .map(|path| (path, fetch(path).unwrap_or_else(|error| format!("unavailable: {error}\n"))));
-        bundle::write(file, &config, args.config.as_deref(), &findings, &pages, &args.logs)?;
+        bundle::write(file, &config, args.node.config.as_deref(), &findings, &pages, &args.logs)?;
         eprintln!("{} is written; review it before you share it", file.display());
     }
     Ok(exit_code(&findings))
@@ -138,14 +136,14 @@ impl RunningNode {
     fn find(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
         let status = endpoint.and_then(|endpoint| fetch_page(endpoint, "/status").ok());
         let status: Option<Value> = status.and_then(|text| serde_json::from_str(&text).ok());
-        let responds = status.is_some_and(|status| status["node"] == config.node.0);
-        let listener_pid = config.admin.filter(|_| responds).and_then(ports::owner).map(|(pid, _)| pid);
+        let is_responding = status.is_some_and(|status| status["node"] == config.node.0);
+        let listener_pid = config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
         match DataDir::open_read_only(&config.data_dir) {
             // Prefer the listener's pid, because the pid in the lock file may be from a container's namespace.
             Err(DirError::InUse { pid, .. }) => {
                 Some(RunningNode { pid: listener_pid.or_else(|| pid.trim().parse().ok()) })
             }
-            _ => responds.then_some(RunningNode { pid: listener_pid }),
+            _ => is_responding.then_some(RunningNode { pid: listener_pid }),
         }
     }
 }
@@ -155,9 +153,9 @@ fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
     let address = config.admin?;
     let is_wildcard = address.ip().is_unspecified();
     let address = if is_wildcard { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()) } else { address };
-    let Some((paths, _)) = &config.tls else { return Some(AdminEndpoint::plain(address)) };
+    let Some((options, _)) = &config.tls else { return Some(AdminEndpoint::plain(address)) };
     let host = if is_wildcard { tls::node_name(config.node) } else { address.ip().to_string() };
-    let tls = tls::client_config(paths.ca.as_ref()?, Some((&paths.cert, &paths.key))).ok()?;
+    let tls = tls::client_config(options.ca.as_ref()?, Some((&options.cert, &options.key))).ok()?;
     Some(AdminEndpoint { address, host, tls: Some(tls) })
 }
 
@@ -179,9 +177,9 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(None) => {}
         Ok(Some(_)) => report.ok("secret", "the members' secret can be read"),
     }
-    let Some((paths, _)) = &config.tls else { return };
+    let Some((options, _)) = &config.tls else { return };
     let certs =
-        tls::Credentials::load(paths).and_then(|credentials| credentials.check().map(|()| credentials.describe()));
+        tls::Credentials::load(options).and_then(|credentials| credentials.check().map(|()| credentials.describe()));
     let certs = match certs {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "critical", &error),
@@ -202,15 +200,15 @@ fn check_credentials(config: &Config, report: &mut Report) {
 
 /// Adds the findings that the cluster reports, and the maximum clock skew between this node and the others.
 fn add_cluster_findings(cluster: &Value, report: &mut Report) {
-    for finding in array_items(&cluster["findings"]) {
-        let text = |key: &str| finding[key].as_str().unwrap_or_default();
+    for finding in json::items(&cluster["findings"]) {
+        let text = |key: &str| json::text(&finding[key]);
         report.add("cluster", text("severity"), text("message"), text("remedy"));
     }
-    let clock_offsets = array_items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
+    let clock_offsets = json::items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
     if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
         report.ok("clock", format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"));
     }
-    if array_items(&cluster["findings"]).next().is_none() {
+    if json::items(&cluster["findings"]).next().is_none() {
         report.ok("cluster", "all members respond, and report no problems");
     }
 }
@@ -224,9 +222,7 @@ mod tests {
         let mut report = Report::default();
         report.ok("disk", "it is fast");
         report.error("port", "critical", &"port 1 is taken; pass another");
-        assert_eq!(
-            report.render(),
-            "ok       disk: it is fast\ncritical port: port 1 is taken\n         pass another\n"
-        );
+        let expected = "ok       disk: it is fast\ncritical port: port 1 is taken\n         pass another\n";
+        assert_eq!(report.render(), expected);
     }
 }

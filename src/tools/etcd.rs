@@ -53,13 +53,10 @@ pub fn run(args: &[String]) -> Result<()> {
             return Ok(());
         }
     };
-    serve::init_logging(plan.config.log);
-    for warning in &plan.warnings {
-        tracing::warn!("{warning}");
-    }
+    serve::init_logging(plan.config.log, &plan.warnings);
     prepare_data_dir(&mut plan)?;
-    for (paths, hosts, years) in std::mem::take(&mut plan.certs_to_generate) {
-        self_signed::generate(&paths.cert, &paths.key, hosts, years)?;
+    for (options, hosts, years) in std::mem::take(&mut plan.certs_to_generate) {
+        self_signed::generate(&options.cert, &options.key, hosts, years)?;
     }
     match runtime::serve(plan.config, Vec::new()) {
         Err(runtime::ServeError::Removed) => Ok(()), // etcd exits with status 0, and existing service units rely on that.
@@ -78,26 +75,18 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
         .collect();
     let raw = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
     let (settings, mut warnings) = apply_settings(raw)?;
-    let extra_args = settings
-        .extra_config
-        .as_deref()
-        .map(|file| config_file::read_args_file(file, "--quorate-config"))
-        .transpose()?
-        .unwrap_or_default();
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut plan = settings.into_plan(extra_args, cores)?;
+    let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "--quorate-config")?;
+    let mut plan = settings.into_plan(extra_args, config_file::online_cores())?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }
 
 /// Converts raw values into `Settings`. Also returns warnings for flags that have no effect.
 fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>)> {
-    let (mut settings, mut warnings, mut ignored) = (Settings::default(), Vec::new(), Vec::new());
+    let (mut settings, mut warnings, mut ignored) = (Settings::new(), Vec::new(), Vec::new());
     for (flag, value) in raw.values {
         match flag.effect {
-            Effect::Set(setter) => {
-                setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?;
-            }
+            Effect::Set(setter) => setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?,
             _ if value == flag.default => {}
             Effect::Ignored => ignored.push(flag.name.to_owned()),
             Effect::Unsupported(hint) => warnings.push(format!("--{} has no effect: {hint}", flag.name)),
@@ -131,20 +120,14 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
         join::check_founder(plan)?;
     }
     let (cluster, _) = runtime::format(&plan.config, plan.is_joining)?;
-    tracing::info!(
-        "{} was empty, and has been formatted for node {} of cluster {cluster}",
-        data_dir.display(),
-        plan.config.node
-    );
+    let (data_dir, node) = (data_dir.display(), plan.config.node);
+    tracing::info!("{data_dir} was empty, and has been formatted for node {node} of cluster {cluster}");
     Ok(())
 }
 
 fn etcd_data_error(plan: &StartupPlan) -> anyhow::Error {
     let data_dir = plan.config.data_dir.display();
-    let cluster_hint = match plan.peer_urls.is_empty() {
-        true => "",
-        false => ", on every member with the same file",
-    };
+    let cluster_hint = if plan.peer_urls.is_empty() { "" } else { ", on every member with the same file" };
     anyhow!(
         "{data_dir} holds data that etcd wrote, so the node will not start there. Import it{cluster_hint}: `quorate import etcd \
          {data_dir}/member/snap/db -- FLAGS`, with the flags of this command, then start again"

@@ -44,8 +44,8 @@ impl EtcdClient {
         let preface = client.grpc.connect();
         client.send(&preface)?;
         if let Some((name, password)) = user {
-            let (request, mut token) =
-                (AuthenticateRequest { name: name.into(), password: password.into() }, Vec::new());
+            let request = AuthenticateRequest { name: name.into(), password: password.into() };
+            let mut token = Vec::new();
             client.call(rpc::AUTHENTICATE, &request, |response| {
                 token = response.token.into();
                 Ok(())

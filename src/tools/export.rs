@@ -6,11 +6,12 @@ mod zookeeper;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
 use crate::tools::etcd_client::EtcdClient;
+use crate::tools::nodes::TlsArgs;
 use crate::tools::private_file;
-use crate::tools::snapshot::publish;
+use crate::tools::snapshot::{publish, temp_path_for};
 
 #[derive(clap::Subcommand)]
 pub enum Export {
@@ -30,14 +31,8 @@ pub struct Args {
     /// NAME:PASSWORD of a user with the role root, if authentication is on.
     #[arg(long)]
     user: Option<String>,
-    /// PEM file with the CA certificates that verify the server, if it uses TLS.
-    #[arg(long, value_name = "FILE")]
-    tls_ca: Option<PathBuf>,
-    /// PEM file with the client certificate; --tls-key gives its key.
-    #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
-    tls_cert: Option<PathBuf>,
-    #[arg(long, value_name = "FILE", requires = "tls_cert")]
-    tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsArgs,
 }
 
 pub fn run(export: Export) -> Result<()> {
@@ -48,10 +43,7 @@ pub fn run(export: Export) -> Result<()> {
 }
 
 fn export_etcd(args: Args) -> Result<()> {
-    let (path, temp_path) = (&args.file, args.file.with_added_extension("part"));
-    if path.exists() {
-        bail!("{}: the file already exists; name another one", path.display());
-    }
+    let (path, temp_path) = (&args.file, temp_path_for(&args.file)?);
     let bytes = save(&args, &temp_path).and_then(|bytes| {
         publish(&temp_path, path).with_context(|| path.display().to_string())?;
         Ok(bytes)
@@ -64,10 +56,8 @@ fn export_etcd(args: Args) -> Result<()> {
 /// Writes the snapshot to a file, and returns its length.
 fn save(args: &Args, temp_path: &Path) -> Result<u64> {
     let endpoint = args.endpoint.split_once("://").map_or(&args.endpoint[..], |(_, address)| address);
-    let tls = args.tls_ca.as_deref().map(|ca| (ca, args.tls_cert.as_deref().zip(args.tls_key.as_deref())));
-    let user =
-        args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD")).transpose()?;
-    let mut client = EtcdClient::connect(endpoint, tls, user)?;
+    let user = args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
+    let mut client = EtcdClient::connect(endpoint, args.tls.files(), user.transpose()?)?;
     let context = || format!("cannot write {}", temp_path.display());
     let mut out = private_file::create(temp_path).with_context(context)?;
     let length = client.snapshot(|bytes| out.write_all(bytes).with_context(context))?;

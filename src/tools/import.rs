@@ -5,6 +5,12 @@ mod etcd;
 mod zookeeper;
 
 use anyhow::Result;
+use quorate_base::Index;
+use quorate_realms::Machine;
+use quorate_runtime::config::Config;
+
+use crate::tools::config_file;
+use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Subcommand)]
 pub enum Import {
@@ -22,4 +28,12 @@ pub fn run(import: Import) -> Result<()> {
         Import::Etcd(args) => etcd::run(args),
         Import::Zookeeper(args) => zookeeper::run(args),
     }
+}
+
+/// Creates the data directory with `machine` as its initial state. Returns the message for the user.
+fn create_data_dir(config: &Config, mut machine: Machine) -> Result<String> {
+    let encoder = machine.freeze(Index(1));
+    drop(machine);
+    let cluster = quorate_runtime::import(config, SnapshotChunks(encoder))?;
+    Ok(config_file::ready_message(config, cluster))
 }

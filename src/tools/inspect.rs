@@ -1,12 +1,11 @@
 //! `quorate log inspect DIR`: shows the content of a data directory, as recovery would see it. Never writes.
 
-use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use quorate_base::ports::{BlockingDisk, File};
-use quorate_base::{ClusterId, Index};
+use quorate_base::{ClusterId, Index, Member};
 use quorate_journal::superblock::{self, CopyError};
 use quorate_journal::{ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot};
 use quorate_pipeline::{checkpoints, snapshot_files};
@@ -24,9 +23,9 @@ pub struct Args {
 pub fn run(args: Args) -> Result<()> {
     let dir = DataDir::open_read_only(&args.dir)?;
     let mut disk = FileDisk::new(Arc::new(dir));
-    let mut text = String::new();
-    let is_intact = describe(&mut disk, args.batches, &mut text);
-    print!("{text}");
+    let mut lines = Vec::new();
+    let is_intact = describe(&mut disk, args.batches, &mut lines);
+    lines.iter().for_each(|line| println!("{line}"));
     match is_intact {
         Ok(true) => Ok(()),
         Ok(false) => bail!("{}: damage was found, see above", args.dir.display()),
@@ -36,33 +35,27 @@ pub fn run(args: Args) -> Result<()> {
 
 /// Verifies the whole checkpoint if the snapshot file at `index` is a checkpoint root. Returns false if the checkpoint is
 /// damaged.
-fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: Index, out: &mut String) -> bool {
+fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: Index, out: &mut Vec<String>) -> bool {
     let mut files = [File::Snapshot(index), File::AltSnapshot(index)].into_iter();
     let Some((base, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok()) else {
         return true;
     };
     let loaded = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
     let verdict = loaded.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
-    write_line(
-        out,
-        format_args!(
-            "  the root of a checkpoint of {} extents, {} bytes: {verdict}",
-            root.extents.len(),
-            root.total_bytes()
-        ),
-    );
+    let (extents, bytes) = (root.extents.len(), root.total_bytes());
+    out.push(format!("  the root of a checkpoint of {extents} extents, {bytes} bytes: {verdict}"));
     loaded.is_ok()
 }
 
-/// Writes the report to `out` and returns whether everything is intact. On error, `out` holds the findings so far.
-fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -> Result<bool, OpenError> {
+/// Appends the lines of the report to `out`, and returns whether everything is intact. On error, `out` holds the findings so far.
+fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut Vec<String>) -> Result<bool, OpenError> {
     let mut is_intact = true;
     disk.wait_for_prior_writes()?;
     if disk.files()?.iter().any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES) {
         for (copy_index, copy) in superblock::read(disk).iter().enumerate() {
             let offset = Superblock::offset(copy_index as u16);
             is_intact &= copy.is_ok();
-            write_line(out, format_args!("superblock copy {copy_index} at {offset}: {}", describe_copy(copy)));
+            out.push(format!("superblock copy {copy_index} at {offset}: {}", describe_copy(copy)));
         }
     }
     let recovery = examine(disk, &Params::default(), ExpectedOwner::default())?;
@@ -71,34 +64,30 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -
     for &index in &recovery.snapshots {
         match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
             Ok(verified) => {
-                let bytes = verified.trailer.length;
-                write_line(out, format_args!("{}: {bytes} bytes, intact", File::Snapshot(index)));
+                out.push(format!("{}: {} bytes, intact", File::Snapshot(index), verified.trailer.length));
                 is_intact &= describe_checkpoint(disk, recovery.superblock.cluster, index, out);
             }
             Err(reason) => {
                 is_intact = false;
-                write_line(out, format_args!("{reason}"));
+                out.push(reason.to_string());
             }
         }
     }
     let report = &recovery.report;
     if let Some(truncation) = report.truncation {
         let reason = if truncation.had_intact_frame { "unproven: the only voter" } else { "torn by power loss" };
-        write_line(out, format_args!("opening would truncate the log after batch {} ({reason})", truncation.after));
+        out.push(format!("opening would truncate the log after batch {} ({reason})", truncation.after));
     }
     is_intact &= report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
-    write_line(
-        out,
-        format_args!(
-            "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; durable watermark {}",
-            report.present_slots,
-            report.unknown_slots.len(),
-            report.bad_frames,
-            report.frames_repaired,
-            report.unreadable_pages,
-            report.watermark,
-        ),
-    );
+    out.push(format!(
+        "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; durable watermark {}",
+        report.present_slots,
+        report.unknown_slots.len(),
+        report.bad_frames,
+        report.frames_repaired,
+        report.unreadable_pages,
+        report.watermark,
+    ));
     Ok(is_intact)
 }
 
@@ -116,57 +105,37 @@ fn describe_copy(copy: &Result<Superblock, CopyError>) -> String {
     }
 }
 
-fn describe_superblock(superblock: &Superblock, out: &mut String) {
-    let hard_state = &superblock.hard_state;
-    write_line(
-        out,
-        format_args!(
-            "cluster {}, node {}, incarnation {}, boot {}",
-            superblock.cluster, superblock.node, hard_state.incarnation, hard_state.boot
-        ),
-    );
+fn describe_superblock(superblock: &Superblock, out: &mut Vec<String>) {
+    let Superblock { cluster, node, hard_state, .. } = superblock;
+    let (incarnation, boot) = (hard_state.incarnation, hard_state.boot);
+    out.push(format!("cluster {cluster}, node {node}, incarnation {incarnation}, boot {boot}"));
     let vote = hard_state.vote.map_or("none".into(), |node| format!("node {node}"));
-    write_line(
-        out,
-        format_args!(
-            "promised epoch {}, vote for {vote}, last epoch {}, commit {}, base {}",
-            hard_state.promised, hard_state.last_epoch, hard_state.commit, hard_state.base.index
-        ),
-    );
-    let members = hard_state.config.members().iter();
-    let members: Vec<String> = members
-        .map(|member| {
-            format!("{} ({}) {:?} {}", member.id, member.incarnation, member.role, member.address).trim_end().to_owned()
-        })
-        .collect();
-    write_line(out, format_args!("members as of batch {}: {}", hard_state.config_index, members.join(", ")));
+    out.push(format!(
+        "promised epoch {}, vote for {vote}, last epoch {}, commit {}, base {}",
+        hard_state.promised, hard_state.last_epoch, hard_state.commit, hard_state.base.index
+    ));
+    let describe_member = |Member { id, incarnation, role, address, .. }: &Member| {
+        format!("{id} ({incarnation}) {role:?} {address}").trim_end().to_owned()
+    };
+    let members: Vec<String> = hard_state.config.members().iter().map(describe_member).collect();
+    out.push(format!("members as of batch {}: {}", hard_state.config_index, members.join(", ")));
 }
 
 /// Describes the log, file by file. Returns whether every batch is intact.
-fn describe_segments(recovery: &RecoveryPlan, all_batches: bool, out: &mut String) -> bool {
+fn describe_segments(recovery: &RecoveryPlan, all_batches: bool, out: &mut Vec<String>) -> bool {
     let log = &recovery.log;
     for scan in &recovery.files {
         let is_in_file = |slot: &&Slot| log.location(slot.index).is_some_and(|location| location.file == scan.file);
         let mut slots = log.slots().filter(is_in_file).map(|slot| slot.index);
         let name = File::Segment(scan.file);
         let usage = format!("use {}, {} frames, {} damaged", scan.sequence, scan.frames, scan.bad_frames);
-        match (slots.next(), slots.last()) {
-            (None, _) => write_line(out, format_args!("{name}: spare; {usage}")),
-            (Some(first), last) => {
-                let last = last.unwrap_or(first);
-                write_line(out, format_args!("{name}: batches {first} to {last}; {usage}"));
-            }
-        }
+        out.push(match (slots.next(), slots.last()) {
+            (None, _) => format!("{name}: spare; {usage}"),
+            (Some(first), last) => format!("{name}: batches {first} to {}; {usage}", last.unwrap_or(first)),
+        });
     }
-    let mut is_intact = true;
-    for slot in log.slots() {
-        let is_damaged = !slot.is_present();
-        is_intact &= !is_damaged;
-        if is_damaged || all_batches {
-            write_line(out, format_args!("{}", describe_slot(recovery, slot)));
-        }
-    }
-    is_intact
+    out.extend(log.slots().filter(|slot| all_batches || !slot.is_present()).map(|slot| describe_slot(recovery, slot)));
+    log.slots().all(|slot| slot.is_present())
 }
 
 fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
@@ -183,19 +152,15 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
         SlotState::Unknown { torn: true } => "UNKNOWN, perhaps torn by power loss",
         SlotState::Unknown { torn: false } => "UNKNOWN, was durable once",
     };
-    let covered = if *index <= recovery.superblock.hard_state.base.index { ", below the base" } else { "" };
-    format!("batch {index}: {state}{covered}; {summary}; {position}")
-}
-
-fn write_line(out: &mut String, text: std::fmt::Arguments<'_>) {
-    writeln!(out, "{text}").expect("writing to a string cannot fail");
+    let base_note = if *index <= recovery.superblock.hard_state.base.index { ", below the base" } else { "" };
+    format!("batch {index}: {state}{base_note}; {summary}; {position}")
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::Index;
     use quorate_journal::test_disk::TestDisk;
     use quorate_pipeline::store::harness::{Harness, new_disk};
+    use testkit::assert_contains;
 
     use super::*;
 
@@ -210,12 +175,10 @@ mod tests {
 
     #[test]
     fn an_intact_log_is_described() {
-        let (mut disk, mut text) = (sample_disk(), String::new());
-        assert_eq!(describe(&mut disk, true, &mut text), Ok(true));
-        for part in ["generation 5", "segment-00000: batches 1 to 4", "batch 6: intact", "6 batches intact, 0 unknown"]
-        {
-            assert!(text.contains(part), "no `{part}` in\n{text}");
-        }
+        let mut lines = Vec::new();
+        assert_eq!(describe(&mut sample_disk(), true, &mut lines), Ok(true));
+        let parts = ["generation 5", "segment-00000: batches 1 to 4", "batch 6: intact", "6 batches intact, 0 unknown"];
+        assert_contains(&lines.join("\n"), &parts);
     }
 
     #[test]
@@ -226,10 +189,10 @@ mod tests {
         let bytes = disk.files.get_mut(&File::Segment(location.file)).unwrap();
         bytes[location.body_offset() as usize + 300] ^= 1;
         disk.files.get_mut(&File::Superblock).unwrap()[50] ^= 1;
-        let (before, mut text) = (disk.files.clone(), String::new());
-        assert_eq!(describe(&mut disk, false, &mut text), Ok(false));
-        assert!(text.contains("superblock copy 0 at 0: damaged"), "{text}");
-        assert!(text.contains("batch 3: UNKNOWN, was durable once"), "{text}");
+        let (before, mut lines) = (disk.files.clone(), Vec::new());
+        assert_eq!(describe(&mut disk, false, &mut lines), Ok(false));
+        let text = lines.join("\n");
+        assert_contains(&text, &["superblock copy 0 at 0: damaged", "batch 3: UNKNOWN, was durable once"]);
         assert!(!text.contains("batch 4: intact") && disk.files == before);
     }
 }

@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_client::{Client, Config, Error, Kv, Tls};
 use serde_json::{Map, Value, json};
 
-use crate::tools::nodes::read_cluster_file;
+use crate::tools::nodes::{TlsArgs, read_cluster_file};
 
 /// The exit statuses, for scripts.
 pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
@@ -29,8 +29,12 @@ const EXIT_NO_MATCH: u8 = 3;
 /// The outcome is unknown.
 pub const EXIT_UNKNOWN: u8 = 4;
 
+/// The arguments of one command, followed by those that all commands on keys share.
 #[derive(clap::Args)]
-pub struct Args {
+#[group(skip)]
+pub struct Args<T: clap::Args> {
+    #[command(flatten)]
+    command: T,
     #[command(flatten)]
     servers: ConnectArgs,
     #[command(flatten)]
@@ -45,14 +49,8 @@ pub struct ConnectArgs {
     /// The cluster.json of a `quorate dev`, from which the servers are read.
     #[arg(long, value_name = "FILE", conflicts_with = "server", global = true)]
     cluster: Option<PathBuf>,
-    /// PEM file with the CA certificates that verify the servers, if they use TLS.
-    #[arg(long, value_name = "FILE", global = true)]
-    tls_ca: Option<PathBuf>,
-    /// PEM file with the client certificate; --tls-key gives its key.
-    #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"], global = true)]
-    tls_cert: Option<PathBuf>,
-    #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
-    tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsArgs,
     /// Seconds to wait for a response, including retries on other servers.
     #[arg(long, default_value_t = 10, value_name = "SECONDS", global = true)]
     timeout: u64,
@@ -65,82 +63,43 @@ pub struct OutputFormat {
     json: bool,
 }
 
-/// Whether a request has failed in a way that leaves open if it took effect.
+/// Whether the failed request may have taken effect.
 pub fn is_outcome_unknown(error: &anyhow::Error) -> bool {
-    error
-        .downcast_ref::<Error>()
-        .is_some_and(|error| error.is_ambiguous() && !matches!(error, Error::Unreachable { .. }))
+    let error = error.downcast_ref::<Error>();
+    error.is_some_and(|error| error.is_ambiguous() && !matches!(error, Error::Unreachable { .. }))
 }
 
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// Print a key's value; exit status 3 if there is no such key.
-    Get {
-        #[command(flatten)]
-        get: read::Get,
-        #[command(flatten)]
-        args: Args,
-    },
+    Get(Args<read::Get>),
     /// Print the keys that begin with a prefix, in order.
-    Ls {
-        #[command(flatten)]
-        ls: read::Ls,
-        #[command(flatten)]
-        args: Args,
-    },
+    Ls(Args<read::Ls>),
     /// Print the changes of a key, or of all keys with a prefix, as they happen.
-    Watch {
-        #[command(flatten)]
-        watch: read::Watch,
-        #[command(flatten)]
-        args: Args,
-    },
+    Watch(Args<read::Watch>),
     /// Write a key.
-    Put {
-        #[command(flatten)]
-        put: write::Put,
-        #[command(flatten)]
-        args: Args,
-    },
+    Put(Args<write::Put>),
     /// Delete a key, or all with a prefix; exit status 3 if there was none.
-    Del {
-        #[command(flatten)]
-        del: write::Del,
-        #[command(flatten)]
-        args: Args,
-    },
+    Del(Args<write::Del>),
     /// Run several operations atomically if conditions hold. Reads the transaction as JSON from standard input.
     #[command(after_help = txn::INPUT_HELP)]
-    Txn {
-        #[command(flatten)]
-        args: Args,
-    },
+    Txn(Args<txn::Args>),
     /// Manage leases. Keys attached to a lease are deleted when it expires.
-    Lease {
-        #[command(subcommand)]
-        lease: lease::Lease,
-        #[command(flatten)]
-        args: Args,
-    },
+    Lease(Args<lease::Args>),
     /// Run a command while holding a lock, which also excludes users of `etcdctl lock`. The exit status is the command's.
-    Lock {
-        #[command(flatten)]
-        lock: lock::Lock,
-        #[command(flatten)]
-        args: Args,
-    },
+    Lock(Args<lock::Lock>),
 }
 
 pub fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Get { get, args } => get.run(&mut args.servers.connect()?, args.format),
-        Command::Ls { ls, args } => ls.run(&mut args.servers.connect()?, args.format),
-        Command::Watch { watch, args } => watch.run(&mut args.servers.connect()?, args.format),
-        Command::Put { put, args } => put.run(&mut args.servers.connect()?, args.format),
-        Command::Del { del, args } => del.run(&mut args.servers.connect()?, args.format),
-        Command::Txn { args } => txn::run(&mut args.servers.connect()?),
-        Command::Lease { lease, args } => lease.run(&mut args.servers.connect()?, args.format),
-        Command::Lock { lock, args } => lock.run(&args.servers),
+        Command::Get(args) => args.command.run(&mut args.servers.connect()?, args.format),
+        Command::Ls(args) => args.command.run(&mut args.servers.connect()?, args.format),
+        Command::Watch(args) => args.command.run(&mut args.servers.connect()?, args.format),
+        Command::Put(args) => args.command.run(&mut args.servers.connect()?, args.format),
+        Command::Del(args) => args.command.run(&mut args.servers.connect()?, args.format),
+        Command::Txn(args) => txn::run(&mut args.servers.connect()?),
+        Command::Lease(args) => args.command.action.run(&mut args.servers.connect()?, args.format),
+        Command::Lock(args) => args.command.run(&args.servers),
     }
 }
 
@@ -156,8 +115,7 @@ impl ConnectArgs {
             None => self.server.clone(),
         };
         let mut config = Config::new(servers).timeout(Duration::from_secs(self.timeout));
-        if let Some(ca) = &self.tls_ca {
-            let client_cert = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
+        if let Some((ca, client_cert)) = self.tls.files() {
             config = config.tls(Tls::load(ca, client_cert)?);
         }
         Ok(config)
@@ -235,9 +193,6 @@ mod tests {
     fn binary_data_is_shown_in_base64() {
         let kv = Kv { key: b"k".into(), value: vec![0xff], lease: 26, ..Kv::default() };
         let value = kv_to_json(&kv, true);
-        assert_eq!(
-            (&value["key"], &value["value_base64"], &value["lease"]),
-            (&json!("k"), &json!("/w=="), &json!("1a"))
-        );
+        assert_eq!(["key", "value_base64", "lease"].map(|name| &value[name]), ["k", "/w==", "1a"]);
     }
 }

@@ -7,6 +7,7 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use quorate_runtime::admin::json;
 use serde_json::Value;
 
 use crate::tools::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
@@ -15,6 +16,8 @@ use crate::tools::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
 pub struct Args {
     #[command(subcommand)]
     step: Step,
+    #[command(flatten)]
+    nodes: AdminTargets,
 }
 
 #[derive(clap::Args)]
@@ -34,24 +37,20 @@ struct PauseLimit {
 #[derive(clap::Subcommand)]
 enum Step {
     /// Examine etcd and this cluster. Changes nothing.
-    Check(AdminTargets),
+    Check,
     /// Copy etcd's data, then replicate its changes.
     Start {
         /// Discard the existing copy and load it again.
         #[arg(long)]
         reload: bool,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// Show the phase, the lag, the last verification, etcd's clients and the next step.
     Status {
         #[arg(long)]
         json: bool,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// Run the steps of a switch without fencing etcd, and predict the write pause.
-    Rehearse(AdminTargets),
+    Rehearse,
     /// Fence etcd and make this cluster the primary. Changes are then replicated back to etcd.
     Switch {
         /// Switch even if other clients still have watches on etcd.
@@ -64,8 +63,6 @@ enum Step {
         pause: PauseLimit,
         #[command(flatten)]
         confirmation: Confirmation,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// Make etcd the primary again. This cluster then replicates from etcd.
     Back {
@@ -73,8 +70,6 @@ enum Step {
         pause: PauseLimit,
         #[command(flatten)]
         confirmation: Confirmation,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// End the move and leave etcd fenced. This cannot be undone.
     Finish {
@@ -83,8 +78,6 @@ enum Step {
         detach: bool,
         #[command(flatten)]
         confirmation: Confirmation,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// Send a sample of the clients' reads to both systems. Without a flag, show the differences so far.
     Compare {
@@ -94,47 +87,45 @@ enum Step {
         /// Stop comparing.
         #[arg(long, conflicts_with = "one_in")]
         stop: bool,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(args: Args) -> Result<()> {
+pub fn run(Args { step, nodes }: Args) -> Result<()> {
     let query =
         |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
-    match args.step {
-        Step::Check(nodes) => run_command(&nodes, "check").map(|_| println!("nothing blocks a move")),
-        Step::Start { reload, nodes } => {
+    match step {
+        Step::Check => run_command(&nodes, "check").map(|_| println!("nothing blocks a move")),
+        Step::Start { reload } => {
             run_command(&nodes, &format!("start?{}", query(&[("reload", reload)])))?;
             await_verification(&nodes)
         }
-        Step::Status { json: true, nodes } => fetch_report(&nodes).map(|report| println!("{report:#}")),
-        Step::Status { nodes, .. } => fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report))),
-        Step::Rehearse(nodes) => {
+        Step::Status { json: true } => fetch_report(&nodes).map(|report| println!("{report:#}")),
+        Step::Status { json: false } => fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report))),
+        Step::Rehearse => {
             run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
         }
-        Step::Switch { ignore_clients, port_closed, pause, confirmation, nodes } => {
+        Step::Switch { ignore_clients, port_closed, pause, confirmation } => {
             confirmation.confirm("Fence etcd, and make this cluster the primary?")?;
             let flags = query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
             let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
             println!("this cluster is the primary; no writes for {} ms", result["pause_ms"]);
             Ok(())
         }
-        Step::Back { pause, confirmation, nodes } => {
+        Step::Back { pause, confirmation } => {
             confirmation.confirm("Make etcd the primary again?")?;
             run_command(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms))
                 .map(|result| println!("etcd is the primary; no writes for {} ms", result["pause_ms"]))
         }
-        Step::Finish { detach, confirmation, nodes } => {
+        Step::Finish { detach, confirmation } => {
             confirmation.confirm("End the move? This cannot be undone.")?;
             print_seal(&nodes);
             run_command(&nodes, &format!("finish?{}", query(&[("detach", detach)])))?;
             println!("the move is over; remove the `move-*` keys from the configuration");
             Ok(())
         }
-        Step::Compare { one_in, stop, nodes } => {
+        Step::Compare { one_in, stop } => {
             if one_in.is_some() || stop {
                 run_command(&nodes, &format!("compare?one-in={}", one_in.unwrap_or(0)))?;
             }
@@ -168,7 +159,7 @@ fn fetch_report(nodes: &AdminTargets) -> Result<Value> {
     let start = Instant::now();
     loop {
         match nodes::send_command(&nodes.node_with_leader()?.endpoint, "GET", "/move") {
-            Ok(report) if report["phase"].is_null() => bail!("{}", status::as_text(&report["errors"])),
+            Ok(report) if report["phase"].is_null() => bail!("{}", json::text(&report["errors"])),
             Err(error) if start.elapsed() < SETTLE_TIMEOUT && error.to_string().contains("the leader") => {
                 std::thread::sleep(4 * POLL_INTERVAL)
             }
@@ -197,23 +188,23 @@ fn print_seal(nodes: &AdminTargets) {
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
     let id =
         nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["command"].take();
-    let mut printed = (0, 0);
+    let (mut step_count, mut note_count) = (0, 0);
     loop {
         let command = fetch_report(nodes)?["command"].take();
         if command["id"] != id {
             bail!("the leader has changed during the step; see `quorate move status` for what has taken effect");
         }
-        for step in status::as_array(&command["steps"]).iter().skip(printed.0) {
-            println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), status::as_text(&step["name"]));
+        for step in json::items(&command["steps"]).skip(step_count) {
+            step_count += 1;
+            println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), json::text(&step["name"]));
             if step["name"] == "preparing the seal" {
                 print_seal(nodes);
             }
         }
-        status::as_array(&command["notes"])
-            .iter()
-            .skip(printed.1)
-            .for_each(|note| println!("{}", status::as_text(note)));
-        printed = (status::as_array(&command["steps"]).len(), status::as_array(&command["notes"]).len());
+        for note in json::items(&command["notes"]).skip(note_count) {
+            note_count += 1;
+            println!("{}", json::text(note));
+        }
         match command["error"].as_str() {
             Some(error) => bail!("{error}"),
             None if command["done"] == true => return Ok(command),
@@ -235,7 +226,7 @@ fn await_verification(nodes: &AdminTargets) -> Result<()> {
             println!("{line}");
             return Ok(());
         }
-        let line = format!("{line}\n{}", status::as_text(&report["errors"]));
+        let line = format!("{line}\n{}", json::text(&report["errors"]));
         if line != last_line && printed_at.elapsed() >= Duration::from_secs(1) {
             println!("{}", line.trim_end());
             last_line = line;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, anyhow, bail};
+use quorate_runtime::admin::json;
 use serde_json::Value;
 
 use crate::tools::nodes::{AdminTargets, NodeStatus};
@@ -11,15 +12,14 @@ use crate::tools::nodes::{AdminTargets, NodeStatus};
 pub struct Args {
     #[command(subcommand)]
     action: Action,
+    #[command(flatten)]
+    nodes: AdminTargets,
 }
 
 #[derive(clap::Subcommand)]
 enum Action {
     /// Print the members, as the leader knows them.
-    List {
-        #[command(flatten)]
-        nodes: AdminTargets,
-    },
+    List,
     /// Add a node as a learner, which receives all data but does not vote. `quorate format --join` creates its data directory.
     Add {
         /// The new node's id, from 1 to 255. It must not be in use.
@@ -27,46 +27,39 @@ enum Action {
         id: u8,
         /// The new node's peer address.
         address: SocketAddr,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// Promote a learner to a voter. The learner must have caught up.
     Promote {
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
     /// Remove a member from the cluster. You can stop its process before or after the removal.
     Remove {
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
-        #[command(flatten)]
-        nodes: AdminTargets,
     },
 }
 
-pub fn run(args: &Args) -> Result<()> {
-    match &args.action {
-        Action::List { nodes } => print_members(&nodes.leader()?),
-        Action::Add { id, address, nodes } => {
-            if let Some(member) = find_member(&nodes.leader()?, *id) {
-                bail!(
-                    "node {id} is already a member, at {}; `quorate member promote` makes a learner a voter",
-                    member["address"].as_str().unwrap_or_default()
-                );
+pub fn run(Args { action, nodes }: &Args) -> Result<()> {
+    let leader = nodes.leader()?;
+    match action {
+        Action::List => print_members(&leader),
+        Action::Add { id, address } => {
+            if let Some(member) = find_member(&leader, *id) {
+                let address = json::text(&member["address"]);
+                bail!("node {id} is already a member, at {address}; `quorate member promote` makes a learner a voter");
             }
             change_members(nodes, "POST", &format!("/member/{id}?role=learner&address={address}"))
         }
-        Action::Promote { id, nodes } => {
-            let member = find_member(&nodes.leader()?, *id).with_context(|| not_a_member(*id))?;
+        Action::Promote { id } => {
+            let member = find_member(&leader, *id).with_context(|| not_a_member(*id))?;
             if member["role"] == "voter" {
                 bail!("node {id} is already a voter");
             }
             change_members(nodes, "POST", &format!("/member/{id}?role=voter"))
         }
-        Action::Remove { id, nodes } => {
-            find_member(&nodes.leader()?, *id).with_context(|| not_a_member(*id))?;
+        Action::Remove { id } => {
+            find_member(&leader, *id).with_context(|| not_a_member(*id))?;
             change_members(nodes, "DELETE", &format!("/member/{id}"))
         }
     }
@@ -76,9 +69,8 @@ fn not_a_member(id: u8) -> String {
     format!("node {id} is not a member; `quorate member list` shows the members")
 }
 
-fn find_member(leader: &NodeStatus, id: u8) -> Option<Value> {
-    let members = leader.status.as_ref().ok()?["members"].as_array()?;
-    members.iter().find(|member| member["id"] == id).cloned()
+fn find_member(leader: &NodeStatus, id: u8) -> Option<&Value> {
+    json::items(&leader.status.as_ref().ok()?["members"]).find(|member| member["id"] == id)
 }
 
 /// Sends a membership change to the leader, waits until it is committed, and prints the resulting members.
@@ -95,14 +87,11 @@ fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()
 fn print_members(node: &NodeStatus) -> Result<()> {
     let status = node.status.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     println!("{:>4}  {:<8}  address", "node", "role");
-    for member in status["members"].as_array().into_iter().flatten() {
+    for member in json::items(&status["members"]) {
         let leader_suffix = if member["id"] == status["leader"] { "  leader" } else { "" };
-        let text = |key: &str| member[key].as_str().unwrap_or_default().to_owned();
-        let address = match text("address") {
-            empty if empty.is_empty() => "none: a cluster of one".to_owned(),
-            address => address,
-        };
-        println!("{:>4}  {:<8}  {address}{leader_suffix}", member["id"], text("role"));
+        let address = member["address"].as_str().filter(|address| !address.is_empty());
+        let address = address.unwrap_or("none: a cluster of one");
+        println!("{:>4}  {:<8}  {address}{leader_suffix}", member["id"], json::text(&member["role"]));
     }
     Ok(())
 }

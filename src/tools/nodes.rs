@@ -6,28 +6,42 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::host_of;
+use quorate_runtime::admin::json;
 use quorate_tls as tls;
 use serde_json::Value;
 
 use crate::tools::error::Hint;
+use crate::tools::etcd_client::TlsFiles;
 use crate::tools::http::{self, AdminEndpoint};
 
 #[derive(Clone, clap::Args)]
 pub struct AdminTargets {
     /// Admin addresses of the cluster's nodes [default: 127.0.0.1:7470]
-    #[arg(long, value_delimiter = ',', value_name = "ADDRESS:PORT")]
+    #[arg(long, value_delimiter = ',', value_name = "ADDRESS:PORT", global = true)]
     admin: Vec<String>,
     /// The cluster.json of a `quorate dev`, from which the admin addresses are read.
-    #[arg(long, value_name = "FILE", conflicts_with = "admin")]
+    #[arg(long, value_name = "FILE", conflicts_with = "admin", global = true)]
     cluster: Option<PathBuf>,
-    /// PEM file with the CA certificates that verify the admin ports, if they use TLS.
-    #[arg(long, value_name = "FILE")]
+    #[command(flatten)]
+    tls: TlsArgs,
+}
+
+#[derive(Clone, clap::Args)]
+pub struct TlsArgs {
+    /// PEM file with the CA certificates that verify the servers, if they use TLS.
+    #[arg(long, value_name = "FILE", global = true)]
     tls_ca: Option<PathBuf>,
     /// PEM file with the client certificate; --tls-key gives its key.
-    #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
+    #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"], global = true)]
     tls_cert: Option<PathBuf>,
-    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
+}
+
+impl TlsArgs {
+    pub fn files(&self) -> Option<TlsFiles<'_>> {
+        Some((self.tls_ca.as_deref()?, self.tls_cert.as_deref().zip(self.tls_key.as_deref())))
+    }
 }
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,8 +71,8 @@ impl NodeStatus {
 pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
     let read = || anyhow::Ok(serde_json::from_str(&std::fs::read_to_string(file)?)?);
     let value: Value = read().with_context(|| format!("cannot read {}", file.display())).hint("check --cluster")?;
-    let nodes = value["nodes"].as_array().cloned().unwrap_or_default();
-    let addresses: Vec<_> = nodes.iter().filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
+    let nodes = json::items(&value["nodes"]);
+    let addresses: Vec<_> = nodes.filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
     ensure!(!addresses.is_empty(), "{} names no {door} port; check --cluster", file.display());
     Ok(addresses)
 }
@@ -74,19 +88,12 @@ impl AdminTargets {
 
     pub fn endpoints(&self) -> Result<Vec<AdminEndpoint>> {
         let addresses = self.addresses()?;
-        let tls = match &self.tls_ca {
-            None => None,
-            Some(ca) => {
-                let client_cert = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
-                Some(tls::client_config(ca, client_cert)?)
-            }
-        };
+        let tls = self.tls.files().map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
         let resolve = |name: &String| {
-            let resolved = name.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
-            let host = host_of(name).to_owned();
-            resolved
-                .map(|address| AdminEndpoint { address, host, tls: tls.clone() })
-                .with_context(|| format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470"))
+            let address = name.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
+            let endpoint =
+                address.map(|address| AdminEndpoint { address, host: host_of(name).into(), tls: tls.clone() });
+            endpoint.with_context(|| format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470"))
         };
         addresses.iter().map(resolve).collect()
     }
@@ -108,14 +115,14 @@ impl AdminTargets {
             match fetch_json(endpoint, "/cluster", "members") {
                 Ok(cluster) => {
                     names[..=index].rotate_right(1);
-                    let members = cluster["members"].as_array().into_iter().flatten();
-                    for (_, other) in members.filter_map(|member| member["admin"].as_str()?.split_once("://")) {
-                        let address = other.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
+                    let members = json::items(&cluster["members"]);
+                    for (_, admin) in members.filter_map(|member| member["admin"].as_str()?.split_once("://")) {
+                        let address = admin.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
                         // Another host's loopback address cannot be reached from here.
                         let is_reachable =
                             |address: SocketAddr| endpoint.address.ip().is_loopback() || !address.ip().is_loopback();
-                        if address.is_some_and(is_reachable) && !names.iter().any(|name| name == other) {
-                            names.push(other.to_owned());
+                        if address.is_some_and(is_reachable) && !names.iter().any(|name| name == admin) {
+                            names.push(admin.to_owned());
                         }
                     }
                     self.admin = names;
@@ -146,8 +153,8 @@ impl AdminTargets {
         loop {
             let statuses = self.fetch_statuses()?;
             let reason = explain_no_leader(&statuses);
-            if let Some(chosen) = choose(statuses) {
-                return Ok(chosen);
+            if let Some(status) = choose(statuses) {
+                return Ok(status);
             }
             // Waiting does not help if no node responds or the leader's admin address is unknown.
             if start.elapsed() > SETTLE_TIMEOUT || !reason.is_transient {
@@ -207,18 +214,14 @@ fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value> 
         (404, Some(_)) => {
             bail!("{address} runs an older release, which has no page {path}; name the admin port of a newer member")
         }
-        (_, Some(value)) if value["error"].is_string() => {
-            bail!("{address}: {}", value["error"].as_str().unwrap_or_default())
-        }
+        (_, Some(value)) if value["error"].is_string() => bail!("{address}: {}", json::text(&value["error"])),
         _ => bail!("{address} responds, but it is not a quorate admin port; check --admin (usually port 7470)"),
     }
 }
 
 pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> anyhow::Error {
     match error.kind() {
-        std::io::ErrorKind::InvalidData => {
-            anyhow!("{address}: no TLS: {error}; check --tls-ca and --tls-cert")
-        }
+        std::io::ErrorKind::InvalidData => anyhow!("{address}: no TLS: {error}; check --tls-ca and --tls-cert"),
         _ => anyhow!(
             "{address} does not respond: {error}; check --admin, whether the node runs, and whether it needs --tls-ca"
         ),
@@ -237,8 +240,7 @@ fn explain_no_leader(statuses: &[NodeStatus]) -> NoLeaderReason {
     if failures.len() == statuses.len() {
         return NoLeaderReason { text: failures.join("\n"), is_transient: false };
     }
-    let reported_leader = statuses.iter().filter_map(|status| status.number("leader")).next();
-    if let Some(leader) = reported_leader {
+    if let Some(leader) = statuses.iter().find_map(|status| status.number("leader")) {
         let is_listed = statuses.iter().any(|status| status.number("node") == Some(leader));
         let text = format!("node {leader} is the leader; name its admin port too, with --admin");
         // Waiting may help in two cases. If the reported leader responded but does not claim leadership, an election is in

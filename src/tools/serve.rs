@@ -1,8 +1,7 @@
 //! `quorate serve` runs one node until SIGTERM.
 
-use std::fmt::{self, Debug};
+use std::fmt::Debug;
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
@@ -10,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use quorate_observe::audit;
 use quorate_observe::recent_log::{self, LogLine};
 use quorate_runtime as runtime;
-use quorate_runtime::config::{self, Config};
+use quorate_runtime::config::Config;
 use quorate_runtime::{ExitStatus, Reloader, ServeError, StartError};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
@@ -21,50 +20,24 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use crate::tools::{error, zoo_cfg};
+use crate::tools::error;
+use crate::tools::zoo_cfg::ZooCfgArgs;
 
-#[derive(clap::Args)]
-pub struct Args {
-    /// TOML file with the flags below as keys. Flags override the file.
-    #[arg(long)]
-    config: Option<PathBuf>,
-    /// A ZooKeeper server's configuration, for settings that neither the flags nor --config give.
-    #[arg(long)]
-    zoo_cfg: Option<PathBuf>,
-    #[command(flatten)]
-    keys: config::Args,
-}
-
-impl Args {
-    fn load_config(&self) -> Result<(Config, Vec<String>)> {
-        zoo_cfg::load_config(self.zoo_cfg.as_deref(), self.config.as_deref(), self.keys.clone(), false)
-    }
-}
-
-pub fn run(args: Args) -> Result<()> {
+pub fn run(args: ZooCfgArgs) -> Result<()> {
     runtime::use_huge_pages();
-    let (config, warnings) = args.load_config().context(InvalidConfig)?;
-    init_logging(config.log);
-    for warning in warnings {
-        tracing::warn!("zoo.cfg: {warning}");
-    }
-    let initial_config = config.clone();
-    let reloader = args
-        .config
-        .clone()
-        .map(|file| Reloader::new(vec![file], move || reload_config(&args, &initial_config).map_err(error::message)));
+    let (config, warnings) = args.load(false).context(InvalidConfig)?;
+    let warnings: Vec<String> = warnings.iter().map(|warning| format!("zoo.cfg: {warning}")).collect();
+    init_logging(config.log, &warnings);
+    let (file, initial_config) = (args.base.config.clone(), config.clone());
+    let reload = move || reload_config(&args, &initial_config).map_err(error::message);
+    let reloader = file.map(|file| Reloader::new(vec![file], reload));
     Ok(runtime::serve(config, reloader.into_iter().collect())?)
 }
 
-/// An error context which shows that a node cannot start until its settings are corrected.
-#[derive(Debug)]
+/// An error context that marks an error as a mistake in the node's settings.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid configuration")]
 pub struct InvalidConfig;
-
-impl fmt::Display for InvalidConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("invalid configuration")
-    }
-}
 
 /// Prints the error of a command that runs a node, and returns the exit status of the process.
 pub fn report_exit(result: Result<()>) -> ExitCode {
@@ -80,8 +53,8 @@ pub fn report_exit(result: Result<()>) -> ExitCode {
 }
 
 /// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
-fn reload_config(args: &Args, initial_config: &Config) -> Result<()> {
-    let (config, _) = args.load_config()?;
+fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
+    let (config, _) = args.load(false)?;
     // Reject the reload if the admin address or the TLS settings have changed. A new loopback address would grant all permissions
     // by default, while the admin port still listens on the old address.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
@@ -109,8 +82,8 @@ fn targets(level: Level) -> Targets {
     Targets::new().with_default(level).with_target(audit::TARGET, Level::INFO).with_target("ureq", LevelFilter::OFF)
 }
 
-/// Sets up logging to standard error.
-pub fn init_logging(level: Level) {
+/// Sets up logging to standard error, and logs the `warnings` that were collected earlier.
+pub fn init_logging(level: Level, warnings: &[String]) {
     let (filter, handle) = reload::Layer::new(targets(level));
     let _ = LOG_FILTER.set(handle);
     let stderr_layer = tracing_subscriber::fmt::layer()
@@ -118,6 +91,7 @@ pub fn init_logging(level: Level) {
         .with_writer(std::io::stderr)
         .with_target(false);
     tracing_subscriber::registry().with(filter).with(stderr_layer).with(RecentLines).init();
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
 }
 
 /// A tracing layer that keeps the most recent log lines for the admin port.

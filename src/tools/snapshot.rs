@@ -11,29 +11,24 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use quorate_base::ClusterId;
 use quorate_runtime as runtime;
-use quorate_runtime::config;
+use quorate_runtime::config::Config;
 pub use replay::replay_all;
-pub use save::publish;
+pub use save::{publish, temp_path_for};
 pub use standalone::load;
 
+use crate::tools::config_file::{self, ConfigArgs};
 use crate::tools::nodes::AdminTargets;
 
-#[derive(clap::Args)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand)]
-enum Action {
+pub enum Action {
     /// Take a snapshot of the cluster, and write it to FILE; or keep backups in a folder, with --to.
     Save {
         /// The output file, which must not exist.
         #[arg(required_unless_present_any = ["to", "to_command"])]
         file: Option<PathBuf>,
         /// Save one node's current state, which may be stale, without contacting the leader.
-        #[arg(long = "stale")]
-        existing: bool,
+        #[arg(long)]
+        stale: bool,
         #[command(flatten)]
         backup: backup::BackupArgs,
         #[command(flatten)]
@@ -47,40 +42,32 @@ enum Action {
     /// members.
     Restore {
         file: PathBuf,
-        /// The node's configuration file.
-        #[arg(long)]
-        config: Option<PathBuf>,
         #[command(flatten)]
-        keys: Box<config::Args>,
+        node: Box<ConfigArgs>,
     },
 }
 
-pub fn run(args: Args) -> Result<()> {
-    match args.action {
-        Action::Save { file: Some(file), existing, nodes, .. } => save::save_to_file(&file, existing, &nodes),
-        Action::Save { file: None, existing, backup, nodes } => backup.run(existing, nodes),
+pub fn run(action: Action) -> Result<()> {
+    match action {
+        Action::Save { file: Some(file), stale, nodes, .. } => save::save_to_file(&file, stale, &nodes),
+        Action::Save { file: None, stale, backup, nodes } => backup.run(stale, nodes),
         Action::Verify { file } => {
-            let (standalone, verified, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
-            println!(
-                "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
-                standalone.path.display(),
-                verified.trailer.cluster,
-                verified.trailer.index
-            );
+            let (_, verified, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
+            let (file, cluster, index) = (file.display(), verified.trailer.cluster, verified.trailer.index);
+            println!("{file}: cluster {cluster}, batch {index}, {records} records, {bytes} bytes of state: intact");
             Ok(())
         }
         Action::Replay(args) => replay::run(&args),
-        Action::Restore { file, config, keys } => {
-            let config = super::config_file::load_config(config.as_deref(), *keys, config::Args::default())?;
-            let cluster = restore(&file, &config)?;
-            println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
+        Action::Restore { file, node } => {
+            let config = node.load()?;
+            println!("{}", config_file::ready_message(&config, restore(&file, &config)?));
             Ok(())
         }
     }
 }
 
 /// Creates the data directory of a founding member from a snapshot.
-pub fn restore(file: &Path, config: &config::Config) -> Result<ClusterId> {
+pub fn restore(file: &Path, config: &Config) -> Result<ClusterId> {
     let memory_limit = config.memory_limit.unwrap_or_else(runtime::budget::default) / 2;
     let (mut standalone, verified, machine, _) = standalone::read(file, memory_limit)?;
     let max_boot = machine.core().max_boot_count();

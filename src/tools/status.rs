@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use quorate_runtime::admin::json;
 use serde_json::{Value, json};
 
 use crate::tools::nodes::AdminTargets;
@@ -30,18 +31,18 @@ pub fn run(mut args: Args) -> Result<ExitCode> {
     Ok(exit_code(&cluster["findings"]))
 }
 
-/// The exit status for these findings.
-pub fn exit_code(findings: &Value) -> ExitCode {
-    let has_severity = |severity: &str| array_items(findings).any(|finding| finding["severity"] == severity);
-    match (has_severity("critical"), has_severity("warning")) {
-        (true, _) => ExitCode::FAILURE,
-        (false, true) => EXIT_WARNING.into(),
-        (false, false) => ExitCode::SUCCESS,
-    }
+/// Whether any of `findings` is critical, and whether any is a warning.
+fn has_severities(findings: &Value) -> [bool; 2] {
+    ["critical", "warning"].map(|severity| json::items(findings).any(|finding| finding["severity"] == severity))
 }
 
-pub fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
+/// The exit status for these findings.
+pub fn exit_code(findings: &Value) -> ExitCode {
+    match has_severities(findings) {
+        [true, _] => ExitCode::FAILURE,
+        [false, true] => EXIT_WARNING.into(),
+        [false, false] => ExitCode::SUCCESS,
+    }
 }
 
 /// Builds the `--json` output from each node's own status and the cluster-wide fields.
@@ -56,7 +57,7 @@ fn to_json(cluster: &Value) -> Value {
         }
         node
     };
-    let mut output = json!({ "nodes": array_items(&cluster["members"]).map(node).collect::<Vec<_>>() });
+    let mut output = json!({ "nodes": json::items(&cluster["members"]).map(node).collect::<Vec<_>>() });
     for key in ["cluster", "leader", "epoch", "commit", "queried_node", "findings"] {
         output[key] = cluster[key].clone();
     }
@@ -68,12 +69,10 @@ pub fn headline(cluster: &Value) -> String {
         Some(leader) => format!("Node {leader} leads"),
         None => "There is no leader".into(),
     };
-    let has_severity =
-        |severity: &str| array_items(&cluster["findings"]).any(|finding| finding["severity"] == severity);
-    let state = match (has_severity("critical"), has_severity("warning")) {
-        (true, _) => ". Clients are affected.",
-        (false, true) => ", and the cluster needs attention.",
-        (false, false) => ", and all is well.",
+    let state = match has_severities(&cluster["findings"]) {
+        [true, _] => ". Clients are affected.",
+        [false, true] => ", and the cluster needs attention.",
+        [false, false] => ", and all is well.",
     };
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
     let [epoch, commit, queried_node] = ["epoch", "commit", "queried_node"].map(|key| &cluster[key]);
@@ -82,28 +81,21 @@ pub fn headline(cluster: &Value) -> String {
 
 pub fn format_members(cluster: &Value) -> String {
     let row = |member: &Value| {
-        let text = |key: &str| member[key].as_str().unwrap_or_default().to_owned();
-        let number = |value: &Value| value.as_u64().unwrap_or(0);
-        let cell = |render: &dyn Fn() -> String| if member["error"].is_null() { render() } else { "-".into() };
-        let disk = &member["disk"];
-        vec![
-            member["id"].to_string(),
-            text("role"),
-            text("address"),
-            cell(&|| number(&member["lag"]).to_string()),
-            cell(&|| format_rate(member["rate"].as_f64().unwrap_or(0.0))),
-            cell(&|| format_bytes(number(&disk["state_bytes"]))),
-            cell(&|| {
-                format!(
-                    "{} of {}",
-                    format_bytes(number(&disk["used_bytes"])),
-                    format_bytes(number(&disk["limit_bytes"]))
-                )
-            }),
-            cell(&|| format_checkpoint(&member["checkpoint"])),
-            cell(&|| text("version")),
-            cell(&|| text("admin")),
-        ]
+        let text = |key: &str| json::text(&member[key]).to_owned();
+        let disk = |key: &str| format_bytes(member["disk"][key].as_u64().unwrap_or(0));
+        let mut details = vec![
+            member["lag"].as_u64().unwrap_or(0).to_string(),
+            format_rate(member["rate"].as_f64().unwrap_or(0.0)),
+            disk("state_bytes"),
+            format!("{} of {}", disk("used_bytes"), disk("limit_bytes")),
+            format_checkpoint(&member["checkpoint"]),
+            text("version"),
+            text("admin"),
+        ];
+        if !member["error"].is_null() {
+            details.fill("-".into());
+        }
+        [vec![member["id"].to_string(), text("role"), text("address")], details].concat()
     };
     let headers = [
         ">node",
@@ -117,7 +109,7 @@ pub fn format_members(cluster: &Value) -> String {
         "version",
         "admin port",
     ];
-    format_table(&headers, &array_items(&cluster["members"]).map(row).collect::<Vec<_>>())
+    format_table(&headers, &json::items(&cluster["members"]).map(row).collect::<Vec<_>>())
 }
 
 /// Formats a node's checkpoint progress. Returns `-` for older releases, which have no checkpoints.
@@ -126,8 +118,8 @@ fn format_checkpoint(status: &Value) -> String {
         [_, Some(total @ 1..), Some(done), _] => {
             format!("{} % of {}", (100 * done / total).min(100), format_bytes(total))
         }
-        [Some(missing @ 1..), ..] => format!("{missing} pages on disk only"),
-        [.., Some(changed)] => format!("{} changed", format_bytes(changed)),
+        [Some(evicted_count @ 1..), ..] => format!("{evicted_count} pages on disk only"),
+        [.., Some(changed_bytes)] => format!("{} changed", format_bytes(changed_bytes)),
         _ => "-".into(),
     }
 }
@@ -135,10 +127,10 @@ fn format_checkpoint(status: &Value) -> String {
 /// The findings with their remedies; empty if there are none.
 pub fn format_findings(cluster: &Value) -> String {
     let line = |finding: &Value| {
-        let text = |key: &str| finding[key].as_str().unwrap_or_default();
+        let text = |key: &str| json::text(&finding[key]);
         format!("\n{}: {}\n  {}\n", text("severity"), text("message"), text("remedy"))
     };
-    array_items(&cluster["findings"]).map(line).collect()
+    json::items(&cluster["findings"]).map(line).collect()
 }
 
 #[cfg(test)]
@@ -164,14 +156,8 @@ mod tests {
     fn all_members_are_shown_with_their_problems() {
         let overview = sample_cluster(&["warning", "info"]);
         let text = [headline(&overview), format_members(&overview), format_findings(&overview)].concat();
-        for part in [
-            "Node 1 leads, and the cluster",
-            "12  2.0 KiB  1.0 MiB of 1.0 GiB  25 % of 4.0 KiB",
-            "unreachable",
-            "  Do this.",
-        ] {
-            assert!(text.contains(part), "no {part:?} in\n{text}");
-        }
+        let leader_row = "12  2.0 KiB  1.0 MiB of 1.0 GiB  25 % of 4.0 KiB";
+        testkit::assert_contains(&text, &["Node 1 leads, and the cluster", leader_row, "unreachable", "  Do this."]);
         let json = to_json(&overview);
         assert_eq!(json["nodes"][0]["certificates"][0]["expires_at"], "2027");
         assert_eq!((&json["nodes"][1]["node"], &json["nodes"][1]["role"]), (&json!(2), &json!("unreachable")));

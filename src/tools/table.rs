@@ -47,10 +47,8 @@ mod tests {
     fn numbers_are_right_aligned() {
         let rows = [["a", "7"], ["long", "1200"]].map(|row| row.map(str::to_owned).to_vec());
         assert_eq!(format_table(&["name", ">count"], &rows), "name  count\na         7\nlong   1200\n");
-        assert_eq!(
-            [0, 1023, 1024, 20 << 20, 3 << 40].map(format_bytes),
-            ["0 B", "1023 B", "1.0 KiB", "20 MiB", "3.0 TiB"]
-        );
+        let sizes = [0, 1023, 1024, 20 << 20, 3 << 40].map(format_bytes);
+        assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "20 MiB", "3.0 TiB"]);
         assert_eq!([0.0, 0.2, 17.6].map(format_rate), ["0", "< 1", "18"]);
     }
 }

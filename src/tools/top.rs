@@ -2,17 +2,18 @@
 //! dies.
 
 use std::io::{self, IsTerminal, Write};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use quorate_runtime::admin::json;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::tools::nodes::AdminTargets;
-use crate::tools::status::{array_items, format_findings, format_members, headline};
+use crate::tools::signals;
+use crate::tools::status::{format_findings, format_members, headline};
 use crate::tools::table::{format_millis, format_rate, format_table};
 
 #[derive(clap::Args)]
@@ -20,8 +21,8 @@ pub struct Args {
     #[command(flatten)]
     nodes: AdminTargets,
     /// Seconds between two updates, 1 or more.
-    #[arg(long = "interval", default_value_t = 1, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
-    every: u64,
+    #[arg(long, default_value_t = 1, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    interval: u64,
     /// Show the cluster once, and exit.
     #[arg(long)]
     once: bool,
@@ -37,10 +38,7 @@ pub fn run(mut args: Args) -> Result<()> {
     if args.once {
         return Ok(print_overview(&args.nodes.overview()?, args.json)?);
     }
-    let stop_requested = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, stop_requested.clone())?;
-    }
+    let stop_requested = signals::register_flag(&[SIGINT, SIGTERM, SIGHUP])?;
     let screen = (io::stdout().is_terminal() && !args.json).then(Screen::open).transpose()?;
     while !stop_requested.load(Ordering::Relaxed) {
         let started_at = Instant::now();
@@ -54,7 +52,7 @@ pub fn run(mut args: Args) -> Result<()> {
         if result.is_err() {
             return Ok(()); // The output has been closed.
         }
-        while started_at.elapsed() < Duration::from_secs(args.every) && !stop_requested.load(Ordering::Relaxed) {
+        while started_at.elapsed() < Duration::from_secs(args.interval) && !stop_requested.load(Ordering::Relaxed) {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -82,7 +80,7 @@ fn format_operations(cluster: &Value) -> String {
         row.extend(["p50", "p99", "p999", "max"].map(|key| format_millis(number(key))));
         row
     };
-    let rows: Vec<_> = array_items(&cluster["operations"]).map(row).collect();
+    let rows: Vec<_> = json::items(&cluster["operations"]).map(row).collect();
     if rows.is_empty() {
         return "No client requests in the last ten seconds.\n".into();
     }
@@ -138,10 +136,8 @@ mod tests {
         let operation = json!({ "source": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
             "p999": 0.0021, "max": 0.5 });
         let text = format_operations(&json!({ "operations": [operation] }));
-        let last: Vec<&str> = text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty()).collect();
-        assert_eq!(
-            last.iter().map(|cell| cell.trim()).collect::<Vec<_>>(),
-            ["consul dns", "read local", "20", "1.00", "2.00", "2.10", "500.00"]
-        );
+        let cells = text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty());
+        let cells: Vec<&str> = cells.map(str::trim).collect();
+        assert_eq!(cells, ["consul dns", "read local", "20", "1.00", "2.00", "2.10", "500.00"]);
     }
 }

@@ -1,9 +1,9 @@
 //! `quorate trace`: shows where slow writes have waited, using the traces of all members.
 
-use std::fmt::Write;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use quorate_runtime::admin::json;
 use quorate_wire::date;
 use serde_json::Value;
 
@@ -33,15 +33,13 @@ pub fn run(args: &Args) -> Result<()> {
         None if args.last => "last".to_owned(),
         None => "slowest".to_owned(),
         Some(time) => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-            let minute = parse_minute(time, now);
+            let minute = parse_minute(time, quorate_runtime::wall_ms());
             format!("minute-{}", minute.with_context(|| format!("--at {time}: not a time such as 14:03"))?)
         }
     };
-    let mut failures = Vec::new();
+    let (target, mut failures) = (format!("/trace?select={selector}"), Vec::new());
     for endpoint in args.nodes.endpoints()? {
-        let (code, body) = match http::request(&endpoint, "GET", &format!("/trace?select={selector}"), REQUEST_TIMEOUT)
-        {
+        let (code, body) = match http::request(&endpoint, "GET", &target, REQUEST_TIMEOUT) {
             Ok(response) => response,
             Err(error) => {
                 failures.push(unreachable_error(endpoint.address, &error).to_string());
@@ -96,30 +94,17 @@ fn describe_batch(batch: &Value) -> String {
         format_duration(&batch["total"]),
         format_duration(&longest["duration"]),
     );
-    let _ = write!(
-        text,
-        "    queue {}, then own disk {}",
-        format_duration(&batch["queued"]),
-        format_duration(&batch["disk"])
-    );
-    for follower in batch["followers"].as_array().into_iter().flatten() {
-        let _ = write!(text, ", node {} {}", follower[0], format_duration(&follower[1]));
+    let [queue, disk, committed, applied] =
+        ["queued", "disk", "committed", "applied"].map(|key| format_duration(&batch[key]));
+    text += &format!("    queue {queue}, then own disk {disk}");
+    for follower in json::items(&batch["followers"]) {
+        text += &format!(", node {} {}", follower[0], format_duration(&follower[1]));
     }
-    let _ = writeln!(
-        text,
-        "; committed {}, applied {}",
-        format_duration(&batch["committed"]),
-        format_duration(&batch["applied"])
-    );
-    for member in batch["members"].as_array().into_iter().flatten() {
-        let _ = writeln!(
-            text,
-            "    node {} since arrival: disk {}, committed {}, applied {}",
-            member["node"],
-            format_duration(&member["disk"]),
-            format_duration(&member["committed"]),
-            format_duration(&member["applied"])
-        );
+    text += &format!("; committed {committed}, applied {applied}\n");
+    for member in json::items(&batch["members"]) {
+        let [disk, committed, applied] = ["disk", "committed", "applied"].map(|key| format_duration(&member[key]));
+        let node = &member["node"];
+        text += &format!("    node {node} since arrival: disk {disk}, committed {committed}, applied {applied}\n");
     }
     text
 }

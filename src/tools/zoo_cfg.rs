@@ -20,8 +20,7 @@ use quorate_realms::tree::servers::ServerSpec;
 use quorate_runtime::config::{self, ClientAuth, Config};
 use quorate_tls as tls;
 
-use crate::tools::config_file;
-use crate::tools::error::Hint;
+use crate::tools::config_file::{self, ConfigArgs};
 
 /// Keys that are ignored silently, because this server manages election timing, file sizes and purging automatically.
 const IGNORED_KEYS: [&str; 16] = [
@@ -50,39 +49,44 @@ struct ZooConfig {
     args: config::Args,
     /// Set if the file lists more than one server.
     ensemble: Option<Ensemble>,
-    /// SASL authentication is configured. The users are defined in a separate JAAS file.
+    /// Whether SASL authentication is configured. The users are defined in a separate JAAS file.
     has_sasl: bool,
     /// One warning for each key that has no effect.
     warnings: Vec<String>,
 }
 
-/// Merges the flags, the quorate configuration file and an optional `zoo.cfg`. Returns the validated configuration and warnings
-/// for the operator. `is_bootstrap` means that the data directory is about to be created. Only then is the cluster id derived
-/// from `zoo.cfg`, whose server list may change later.
-pub fn load_config(
-    zoo_cfg: Option<&Path>,
-    file: Option<&Path>,
-    flags: config::Args,
-    is_bootstrap: bool,
-) -> Result<(Config, Vec<String>)> {
-    let Some(zoo_cfg) = zoo_cfg else {
-        return config_file::load_config(file, flags, config::Args::default()).map(|config| (config, Vec::new()));
-    };
-    let ZooConfig { args, ensemble, has_sasl, mut warnings } = read(zoo_cfg)?;
-    let mut config = config_file::load_config(file, flags, args.clone())?;
-    if let Some(ensemble) = ensemble {
-        warnings.extend(ensemble.apply_to(&mut config, &args, is_bootstrap)?);
+/// The flags of a command that also accepts ZooKeeper's configuration file.
+#[derive(clap::Args)]
+pub struct ZooCfgArgs {
+    /// A ZooKeeper server's configuration, for settings that neither the flags nor --config give.
+    #[arg(long)]
+    zoo_cfg: Option<PathBuf>,
+    #[command(flatten)]
+    pub base: ConfigArgs,
+}
+
+impl ZooCfgArgs {
+    /// Merges the flags, the quorate configuration file and an optional `zoo.cfg`. Returns the validated configuration and
+    /// warnings for the operator. `is_bootstrap` means that the data directory is about to be created. Only then is the cluster id
+    /// derived from `zoo.cfg`, whose server list may change later.
+    pub fn load(&self, is_bootstrap: bool) -> Result<(Config, Vec<String>)> {
+        let Some(zoo_cfg) = &self.zoo_cfg else { return Ok((self.base.load()?, Vec::new())) };
+        let ZooConfig { args, ensemble, has_sasl, mut warnings } = read(zoo_cfg)?;
+        let mut config = self.base.load_with_defaults(args.clone())?;
+        if let Some(ensemble) = ensemble {
+            warnings.extend(ensemble.apply_to(&mut config, &args, is_bootstrap)?);
+        }
+        if has_sasl && config.doors.zk.jaas_file.is_none() {
+            warnings.push("SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server".into());
+        }
+        // Several servers may run on one host, and `zoo.cfg` need not assign native or admin ports. A conflict on those default ports
+        // is therefore not an error.
+        let defaults = config::Args::default().check(1)?;
+        let native =
+            defaults.listen.iter().filter(|(listener, _)| *listener == native::LISTENER).map(|(_, address)| *address);
+        config.optional_listeners = native.chain(defaults.admin).collect();
+        Ok((config, warnings))
     }
-    if has_sasl && config.doors.zk.jaas_file.is_none() {
-        warnings.push("SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server".into());
-    }
-    // Several servers may run on one host, and `zoo.cfg` need not assign native or admin ports. A conflict on those default ports
-    // is therefore not an error.
-    let defaults = config::Args::default().check(1)?;
-    let native =
-        defaults.listen.iter().filter(|(listener, _)| *listener == native::LISTENER).map(|(_, address)| *address);
-    config.optional_listeners = native.chain(defaults.admin).collect();
-    Ok((config, warnings))
 }
 
 /// Access to the files and hosts that a `zoo.cfg` refers to.
@@ -92,9 +96,7 @@ struct Environment<'a> {
 }
 
 fn read(file: &Path) -> Result<ZooConfig> {
-    let text = std::fs::read_to_string(file)
-        .with_context(|| format!("cannot read {}", file.display()))
-        .hint("check --zoo-cfg")?;
+    let text = config_file::read_text(file, "--zoo-cfg")?;
     let environment = Environment { read: &|path| std::fs::read_to_string(path).ok(), resolve: &resolve };
     parse(&text, &environment).with_context(|| file.display().to_string())
 }
@@ -104,12 +106,11 @@ fn resolve(host: &str, port: u16) -> Option<SocketAddr> {
 }
 
 fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
-    let resolve = environment.resolve;
-    // Like ZooKeeper, this allows ports without TLS.
+    // Allow ports without TLS on any address, as ZooKeeper does.
     let mut args = config::Args { plaintext: Some(true), ..config::Args::default() };
     let zk = &mut args.doors.zk;
     let mut warnings = Vec::new();
-    let (mut tick, mut min_timeout, mut max_timeout) = (3000u32, None, None);
+    let (mut tick_ms, mut min_timeout, mut max_timeout) = (3000u32, None, None);
     let (mut client_port, mut client_address) = (None, "0.0.0.0".to_string());
     let (mut admin_port, mut admin_address) = (None, "0.0.0.0".to_string());
     let (mut secure_port, mut secure_address) = (None, "0.0.0.0".to_string());
@@ -117,13 +118,13 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     let mut quorum_tls: Option<tls::TlsOptions> = None;
     let (mut enforces_auth, mut auth_schemes) = (false, Vec::new());
     let (mut has_local_sessions, mut allows_upgrade, mut has_sasl) = (false, false, false);
-    let dynamic = match text.lines().filter_map(parse_property).find(|(key, _)| *key == "dynamicConfigFile") {
+    let dynamic_config = match text.lines().filter_map(parse_property).find(|(key, _)| *key == "dynamicConfigFile") {
         None => String::new(),
         Some((key, file)) => {
             (environment.read)(Path::new(file)).with_context(|| format!("{key}: {file} cannot be read"))?
         }
     };
-    for (key, value) in text.lines().chain(dynamic.lines()).filter_map(parse_property) {
+    for (key, value) in text.lines().chain(dynamic_config.lines()).filter_map(parse_property) {
         // The file may have Java properties with or without this prefix.
         let key = key.strip_prefix("zookeeper.").unwrap_or(key);
         let number = || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
@@ -131,7 +132,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
             "dataDir" => args.data = Some(PathBuf::from(value)),
             "clientPort" => client_port = Some(number()? as u16),
             "clientPortAddress" => client_address = value.to_string(),
-            "tickTime" => tick = number()?,
+            "tickTime" => tick_ms = number()?,
             "minSessionTimeout" => min_timeout = value.parse().ok(),
             "maxSessionTimeout" => max_timeout = value.parse().ok(),
             "maxClientCnxns" => zk.zk_max_conns_per_address = Some(number()?),
@@ -176,20 +177,14 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
             "quorumListenOnAllIPs" => listen_on_all = value == "true",
             "enforce.auth.enabled" => enforces_auth = value == "true",
             "enforce.auth.schemes" => auth_schemes = value.split(',').map(|scheme| scheme.trim().to_string()).collect(),
-            "sessionRequireClientSASLAuth" if value == "true" => {
-                zk.zk_required_auth = Some(vec!["sasl".to_string()]);
-            }
+            "sessionRequireClientSASLAuth" if value == "true" => zk.zk_required_auth = Some(vec!["sasl".into()]),
             "localSessionsEnabled" => has_local_sessions = value == "true",
             "localSessionsUpgradingEnabled" => allows_upgrade = value == "true",
             "superUser" => zk.zk_sasl_superuser = Some(value.to_string()),
-            _ if key.starts_with("authProvider.") && value.ends_with(".SASLAuthenticationProvider") => {
-                has_sasl = true;
-            }
+            _ if key.starts_with("authProvider.") && value.ends_with(".SASLAuthenticationProvider") => has_sasl = true,
             "sslQuorum" => requires_tls = value == "true",
             "reconfigEnabled" => zk.zk_reconfig = Some(value == "true"),
-            "forceSync" if value == "no" => {
-                warnings.push("forceSync=no: writes are always synced here".to_string());
-            }
+            "forceSync" if value == "no" => warnings.push("forceSync=no: writes are always synced here".into()),
             "forceSync" => {}
             _ if IGNORED_KEYS.contains(&key) => {}
             _ => warnings.push(format!("{key}: ignoring this unknown setting")),
@@ -200,7 +195,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     if enforces_auth {
         zk.zk_required_auth.get_or_insert(auth_schemes);
     }
-    zk.zk_timeout_ms = Some(vec![min_timeout.unwrap_or(2 * tick), max_timeout.unwrap_or(20 * tick)]);
+    zk.zk_timeout_ms = Some(vec![min_timeout.unwrap_or(2 * tick_ms), max_timeout.unwrap_or(20 * tick_ms)]);
     if let Some(dir) = &args.data {
         if let Some(id) = (environment.read)(&dir.join("myid")) {
             let id = id.trim().parse().map_err(|_| anyhow!("{}/myid holds no id from 1 to 255", dir.display()))?;
@@ -222,19 +217,12 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
         ensemble =
             Some(Ensemble { requires_tls, quorum_tls, ..Ensemble::new(servers, my_id, listen_on_all, environment)? });
     }
-    if let Some(port) = client_port {
-        let address = resolve(&client_address, port).with_context(|| format!("clientPortAddress: {client_address}"))?;
-        zk.zk = Some(config::Listen::At(address));
-    }
-    if let Some(port) = secure_port {
-        let address =
-            resolve(&secure_address, port).with_context(|| format!("secureClientPortAddress: {secure_address}"))?;
-        zk.zk_tls = Some(address);
-    }
-    if let Some(port) = admin_port {
-        let address = resolve(&admin_address, port).with_context(|| format!("admin.serverAddress: {admin_address}"))?;
-        args.admin = Some(address);
-    }
+    let resolve = |key: &str, host: &str, port: Option<u16>| {
+        port.map(|port| (environment.resolve)(host, port).with_context(|| format!("{key}: {host}"))).transpose()
+    };
+    zk.zk = resolve("clientPortAddress", &client_address, client_port)?.map(config::Listen::At);
+    zk.zk_tls = resolve("secureClientPortAddress", &secure_address, secure_port)?;
+    args.admin = resolve("admin.serverAddress", &admin_address, admin_port)?;
     Ok(ZooConfig { args, ensemble, has_sasl, warnings })
 }
 

@@ -29,12 +29,13 @@ impl Backend {
     }
 
     /// Whether TLS or a shared secret authenticates callers on the peer port. Unauthenticated callers may not send commands or
-    /// list sessions. This matters only until the membership records each member's key, which then authenticates the caller.
+    /// list sessions. Once the membership records a member's key, that key also authenticates the member.
     pub fn authenticates_peers(&self) -> bool {
         let is_tls = self.peer_client.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
         is_tls || self.peer_client.secrets.is_some()
     }
 
+    /// Returns the leader, unless there is none or this node is the leader.
     pub async fn remote_leader(&self) -> Option<Member> {
         let status = self.node_client.cached_status().await.ok()?;
         let leader = status.leader.filter(|leader| *leader != status.node)?;
@@ -43,11 +44,11 @@ impl Backend {
 
     /// Forwards a request to another node, and returns that node's response.
     pub async fn forward_to(&self, member: &Member, request_line: &str) -> Reply {
-        let response = match self.peer_client.query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT).await
-        {
+        let response = self.peer_client.query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT).await;
+        let response = match response {
             Ok(response) => response,
             Err(error) => {
-                return Reply::error(503, format!("the request was forwarded to node {}: {error}", member.id.0));
+                return Reply::error(503, format!("the request was forwarded to node {}: {error}", member.id));
             }
         };
         let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());

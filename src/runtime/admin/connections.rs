@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use quorate_base::Nanos;
-use quorate_pipeline::channel::ChannelWaker;
 use quorate_pipeline::edge::{ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
-use super::Backend;
-use super::http::Reply;
+use super::node_client::NodeError;
+use super::{Backend, json};
 use crate::clock;
 
 /// The maximum number of rows in a response, which is also the limit of each edge's list.
@@ -37,13 +36,8 @@ pub struct ConnectionLister {
     list_lock: sync::Mutex<()>,
 }
 
-pub fn parse_sort_key(sort_key: &str) -> Option<SortKey> {
-    match sort_key {
-        "requests" => Some(SortKey::Requests),
-        "watches" => Some(SortKey::Watches),
-        "unread" => Some(SortKey::Unread),
-        _ => None,
-    }
+pub fn parse_sort_key(name: &str) -> Option<SortKey> {
+    [SortKey::Requests, SortKey::Watches, SortKey::Unread].into_iter().find(|key| sort_key_name(*key) == name)
 }
 
 fn sort_key_name(sort_key: SortKey) -> &'static str {
@@ -65,7 +59,7 @@ impl Backend {
     pub fn send_to_edge(&self, edge_index: usize, command: EdgeCommand) {
         if let Some(edge) = self.connections.edges.get(edge_index) {
             edge.send(command);
-            self.wakers.iter().for_each(|waker| waker.wake());
+            self.wake_loops();
         }
     }
 
@@ -74,7 +68,7 @@ impl Backend {
         let request_ids: Vec<u64> = edges.iter().map(|edge| edge.request_list(sort_key)).collect();
         let mut lists: Vec<Option<ConnectionList>> = edges.iter().map(|_| None).collect();
         for _ in 0..POLLS_MAX {
-            self.wakers.iter().for_each(|waker| waker.wake());
+            self.wake_loops();
             time::sleep(POLL_INTERVAL).await;
             for ((edge, request_id), list) in edges.iter().zip(&request_ids).zip(&mut lists) {
                 *list = list.take().or_else(|| edge.take_list(*request_id));
@@ -118,12 +112,8 @@ impl Backend {
     }
 
     /// The connections of all members.
-    pub async fn connections(&self, sort_key: SortKey) -> Reply {
-        let status = match self.node_client.cached_status().await {
-            Ok(status) => status,
-            Err(error) => return error.into(),
-        };
-        let peers = status.other_members();
+    pub async fn connections(&self, sort_key: SortKey) -> Result<Value, NodeError> {
+        let peers = self.node_client.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
         let (local, results) =
             zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT)).await;
@@ -134,9 +124,9 @@ impl Backend {
         for (door, count) in reports.iter().filter_map(|report| report["protocols"].as_object()).flatten() {
             *doors.entry(door).or_default() += count.as_u64().unwrap_or(0);
         }
-        let mut rows: Vec<&Value> = reports.iter().filter_map(|report| report["rows"].as_array()).flatten().collect();
+        let mut rows: Vec<&Value> = reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
         rows.truncate(ROWS_MAX);
-        Reply::json(200, json!({ "rows": rows, "protocols": doors, "unreachable": unreachable }))
+        Ok(json!({ "rows": rows, "protocols": doors, "unreachable": unreachable }))
     }
 }

@@ -62,17 +62,9 @@ mod tests {
 
     #[test]
     fn cross_site_requests_are_rejected() {
-        let check = |method: &str, host: &str, origin: &str, site: &str, permission: Permission, from: &str| {
-            let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-            let (host, origin, site) = (non_empty(host), non_empty(origin), non_empty(site));
-            let request = Request {
-                method: method.into(),
-                host,
-                origin,
-                fetch_site: site,
-                is_from_dashboard: true,
-                ..Request::default()
-            };
+        let is_accepted = |method: &str, host: &str, origin: &str, site: &str, permission: Permission, from: &str| {
+            let [host, origin, fetch_site] = [host, origin, site].map(|text| (!text.is_empty()).then(|| text.into()));
+            let request = Request { host, origin, fetch_site, is_from_dashboard: true, ..Request::new(method, "") };
             rejection_reason(&request, permission, SocketAddr::new(from.parse().unwrap(), 9), false, true).is_none()
         };
         let (loopback, remote) = ("127.0.0.1", "10.0.0.7");
@@ -94,13 +86,11 @@ mod tests {
             ("GET", "[::1]:7470", "", "", View, "::1", true),
             ("GET", "node-1:7470", "", "", View, remote, true),
         ] {
-            assert_eq!(
-                check(method, host, origin, site, permission, from),
-                is_allowed,
-                "{method} {host} {origin} {site} {permission}"
-            );
+            let actual = is_accepted(method, host, origin, site, permission, from);
+            assert_eq!(actual, is_allowed, "{method} {host} {origin} {site} {permission}");
         }
     }
+
     #[test]
     fn changes_from_a_browser_need_permission_and_the_dashboard_script() {
         let loopback = SocketAddr::from(([127, 0, 0, 1], 9));

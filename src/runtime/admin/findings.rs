@@ -1,9 +1,13 @@
 //! Diagnoses cluster problems and suggests remedies, most severe first.
 
-use quorate_base::Role;
-use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
-use super::member_status::MemberStatus;
+use quorate_base::Role;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::json;
+use super::member_status::{MemberStatus, reports};
 
 /// Certificates are reported this long before they expire.
 pub const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
@@ -14,7 +18,8 @@ const CLOCK_SKEW_MAX_MS: u64 = 1_000;
 /// A disk is slow if a batch waits this many milliseconds for it.
 const SLOW_DISK_MS: u64 = 500;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Clients are affected.
     Critical,
@@ -23,37 +28,24 @@ pub enum Severity {
     Info,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub struct Finding {
     severity: Severity,
     message: String,
     remedy: String,
 }
 
-impl Finding {
-    pub fn to_json(&self) -> Value {
-        let severity = match self.severity {
-            Severity::Critical => "critical",
-            Severity::Warning => "warning",
-            Severity::Info => "info",
-        };
-        json!({ "severity": severity, "message": self.message, "remedy": self.remedy })
-    }
-}
-
 /// Returns the findings, sorted by severity. `max_commit` is the highest commit index of any member.
 pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, expiry_cutoff: &str) -> Vec<Finding> {
-    let mut findings = Findings(Vec::new());
+    let mut findings = Findings::default();
     findings.check_quorum(members, leader);
     members.iter().for_each(|node| findings.check_member(node, max_commit, expiry_cutoff));
     findings.check_doors(members);
-    let mut versions: Vec<&str> = members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
-    versions.sort_unstable();
-    versions.dedup();
+    let versions: BTreeSet<&str> = members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
     if versions.len() > 1 {
         findings.add(
             Severity::Info,
-            format!("The members run different versions: {}.", versions.join(", ")),
+            format!("The members run different versions: {}.", Vec::from_iter(versions).join(", ")),
             "Finish the upgrade: new features take effect only when all members support them.",
         );
     }
@@ -61,6 +53,7 @@ pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, 
     findings.0
 }
 
+#[derive(Default)]
 struct Findings(Vec<Finding>);
 
 impl Findings {
@@ -68,30 +61,35 @@ impl Findings {
         self.0.push(Finding { severity, message: message.into(), remedy: remedy.into() });
     }
 
+    fn critical(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(Severity::Critical, message, remedy);
+    }
+
+    fn warn(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(Severity::Warning, message, remedy);
+    }
+
     fn check_quorum(&mut self, members: &[MemberStatus], leader: Option<u64>) {
         let voters: Vec<&MemberStatus> = members.iter().filter(|node| node.member.role == Role::Voter).collect();
         let reachable = voters.iter().filter(|node| node.report.is_ok()).count();
-        let quorum = voters.len() / 2 + 1;
-        let is_quorum_lost = reachable < quorum && !voters.is_empty();
+        let voter_count = voters.len();
+        let quorum = voter_count / 2 + 1;
+        let is_quorum_lost = reachable < quorum && voter_count > 0;
         if is_quorum_lost {
-            self.add(
-                Severity::Critical,
+            self.critical(
                 format!(
-                    "{reachable} of {} voters respond, and {quorum} are needed: nothing can be written.",
-                    voters.len()
+                    "{reachable} of {voter_count} voters respond, and {quorum} are needed: nothing can be written."
                 ),
                 "Restart the other voters, or check the network between them.",
             );
         }
         let deadlock = members.iter().find_map(|node| node.status()?["election_deadlock"].as_str());
         match (leader, deadlock) {
-            (None, Some(error)) => self.add(
-                Severity::Critical,
+            (None, Some(error)) => self.critical(
                 to_sentence(error),
                 "Bring back the disk or the member with the missing data; the cluster then elects a leader automatically.",
             ),
-            (None, None) if !is_quorum_lost => self.add(
-                Severity::Critical,
+            (None, None) if !is_quorum_lost => self.critical(
                 "There is no leader: nothing can be written.",
                 "An election takes about a second. If this persists, check that the members can reach each other's peer addresses.",
             ),
@@ -99,14 +97,11 @@ impl Findings {
         }
         for node in members {
             let Err(error) = &node.report else { continue };
-            let spare_voters = reachable as i64 - quorum as i64;
-            let impact = match (node.member.role, spare_voters) {
+            let impact = match reachable.saturating_sub(quorum) {
                 _ if is_quorum_lost => String::new(),
-                (Role::Learner, _) => " It is a learner, so writes do not wait for it.".into(),
-                (_, 0) => " If one more voter fails, nothing can be written.".into(),
-                (_, spare_voters) => {
-                    format!(" Writes continue as long as no more than {spare_voters} of the others fail.")
-                }
+                _ if node.member.role == Role::Learner => " It is a learner, so writes do not wait for it.".into(),
+                0 => " If one more voter fails, nothing can be written.".into(),
+                margin => format!(" Writes continue as long as no more than {margin} of the others fail."),
             };
             let severity = if is_quorum_lost { Severity::Critical } else { Severity::Warning };
             self.add(
@@ -120,8 +115,7 @@ impl Findings {
     fn check_member(&mut self, node: &MemberStatus, max_commit: u64, expiry_cutoff: &str) {
         let (Some(status), id) = (node.status(), node.id()) else { return };
         if let Some(error) = status["halted"].as_str() {
-            self.add(
-                Severity::Critical,
+            self.critical(
                 format!("Node {id} has stopped permanently: {error}."),
                 "Replace the member: remove it, and let a new data directory join in its place.",
             );
@@ -131,98 +125,82 @@ impl Findings {
         }
         let lag = max_commit.saturating_sub(node.status_number("applied"));
         if lag > LAG_MAX {
-            self.add(
-                Severity::Warning,
+            self.warn(
                 format!("Node {id} is {lag} batches behind."),
                 "It catches up by itself. If the number grows, its disk or its network is too slow for this load.",
             );
         }
         let disk = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
+        let (state_bytes, state_max_bytes) = (disk("state_bytes"), disk("state_max_bytes"));
         if status["disk"]["rejects_writes"] == true {
-            self.add(
-                Severity::Critical,
+            self.critical(
                 "No majority has disk space for more data: writes that add data are rejected.",
                 "Delete data, or give the nodes more space (--disk).",
             );
         } else if status["disk"]["full"] == true {
-            self.add(
-                Severity::Critical,
+            self.critical(
                 format!("The disk of node {id} is full."),
                 "Free some space on it. Meanwhile the node reuses its existing files.",
             );
-        } else if disk("state_bytes") > disk("state_max_bytes") / 10 * 8 && disk("state_max_bytes") > 0 {
-            self.add(
-                Severity::Warning,
-                format!(
-                    "The data takes {} MiB, and the disk of node {id} has space for {}.",
-                    disk("state_bytes") >> 20,
-                    disk("state_max_bytes") >> 20
-                ),
+        } else if state_bytes > state_max_bytes / 10 * 8 && state_max_bytes > 0 {
+            let (used_mib, max_mib) = (state_bytes >> 20, state_max_bytes >> 20);
+            self.warn(
+                format!("The data takes {used_mib} MiB, and the disk of node {id} has space for {max_mib}."),
                 "Delete data, or give the node more space (--disk), before writes are rejected.",
             );
         }
         if disk("lag_ms") >= SLOW_DISK_MS {
-            self.add(
-                Severity::Warning,
+            self.warn(
                 format!("The disk of node {id} is slow: a batch has waited for it for {} ms.", disk("lag_ms")),
                 "Check whether other programs use the device of its data directory.",
             );
         }
         if node.status_number("damaged_batches") > 0 {
-            self.add(
-                Severity::Warning,
+            self.warn(
                 format!("{} batches in the log of node {id} are damaged.", node.status_number("damaged_batches")),
                 "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
         let checkpoint_stat = |name: &str| status["checkpoint"][name].as_u64().unwrap_or(0);
         if checkpoint_stat("memory_used_bytes") > checkpoint_stat("memory_budget_bytes") {
-            self.add(
-                Severity::Warning,
+            self.warn(
                 format!("Node {id} takes more memory than its budget."),
                 "Compact the history, or raise --memory: history, leases, sessions and the catalog cannot stay on disk.",
             );
         }
         if checkpoint_stat("damaged_leaves") > 0 {
-            let locations = status["damaged_locations"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let locations = json::items(&status["damaged_locations"]).filter_map(Value::as_str);
             let (count, locations) = (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
-            self.add(
-                Severity::Warning,
+            self.warn(
                 format!("Node {id} cannot read {count} of its pages: {locations}."),
                 "The node requests them from other members, and its log names their keys. Check the disk: it may lose more data.",
             );
         } else if checkpoint_stat("damaged_extents") > 0 {
-            self.add(
-                Severity::Warning,
+            self.warn(
                 format!("The page files of node {id} are damaged."),
                 "The node writes that data again with its next checkpoint. Check the disk: it may lose more data.",
             );
         }
         let skew_ms = node.report.as_ref().ok().and_then(|report| report["ahead_ms"].as_i64()).unwrap_or(0);
         if skew_ms.unsigned_abs() >= CLOCK_SKEW_MAX_MS {
-            self.add(
-                Severity::Warning,
-                format!(
-                    "The clock of node {id} is {:.1} s {} the others'.",
-                    skew_ms.unsigned_abs() as f64 / 1e3,
-                    if skew_ms > 0 { "ahead of" } else { "behind" }
-                ),
+            let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
+            let skew_s = skew_ms.unsigned_abs() as f64 / 1e3;
+            self.warn(
+                format!("The clock of node {id} is {skew_s:.1} s {direction} the others'."),
                 "Synchronise the clocks of all hosts with chrony or systemd-timesyncd: certificate expiry depends on them.",
             );
         }
-        for error in status["reload_errors"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-            self.add(
-                Severity::Warning,
+        for error in json::items(&status["reload_errors"]).filter_map(Value::as_str) {
+            self.warn(
                 format!("Node {id} cannot use a new file, and keeps the previous version: {error}."),
                 "Correct the file: the node reloads it automatically.",
             );
         }
-        for cert in status["certificates"].as_array().into_iter().flatten() {
+        for cert in json::items(&status["certificates"]) {
             let expires_at = cert["expires_at"].as_str().unwrap_or_default();
             if !expires_at.is_empty() && expires_at < expiry_cutoff {
                 let kind = cert["kind"].as_str().unwrap_or("certificate");
-                self.add(
-                    Severity::Warning,
+                self.warn(
                     format!("A {kind} of node {id} expires at {expires_at}."),
                     format!("Renew {}: the node reloads it automatically.", cert["file"].as_str().unwrap_or_default()),
                 );
@@ -232,15 +210,12 @@ impl Findings {
 
     /// Adds the problems that the doors report. They concern replicated state, so duplicates from several nodes are removed.
     fn check_doors(&mut self, members: &[MemberStatus]) {
-        let mut problems: Vec<&Value> = Vec::new();
-        for report in members.iter().filter_map(|node| node.report.as_ref().ok()) {
-            let unseen =
-                report["problems"].as_array().into_iter().flatten().filter(|problem| !problems.contains(problem));
-            problems.extend(unseen.collect::<Vec<_>>());
-        }
-        for problem in problems {
-            let text = |index: usize| problem[index].as_str().unwrap_or_default();
-            self.add(Severity::Critical, text(0), text(1));
+        let mut seen: Vec<&Value> = Vec::new();
+        for problem in reports(members).flat_map(|report| json::items(&report["problems"])) {
+            if !seen.contains(&problem) {
+                seen.push(problem);
+                self.critical(problem[0].as_str().unwrap_or_default(), problem[1].as_str().unwrap_or_default());
+            }
         }
     }
 }
@@ -254,15 +229,15 @@ fn to_sentence(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::super::overview::tests::{healthy_member, unreachable_member};
     use super::*;
 
     fn findings_for(members: &[MemberStatus], leader: Option<u64>) -> Vec<(Severity, String)> {
         let findings = super::diagnose(members, leader, 900, "2026-12-24T");
-        assert!(
-            findings.iter().all(|finding| finding.remedy.ends_with('.') && finding.message.ends_with('.')),
-            "{findings:?}"
-        );
+        let is_punctuated = |finding: &Finding| finding.remedy.ends_with('.') && finding.message.ends_with('.');
+        assert!(findings.iter().all(is_punctuated), "{findings:?}");
         findings.into_iter().map(|finding| (finding.severity, finding.message)).collect()
     }
 
@@ -271,16 +246,15 @@ mod tests {
         let healthy = |id| healthy_member(id, |_| {});
         assert_eq!(findings_for(&[healthy(1), healthy(2), healthy(3)], Some(1)), []);
         let one_down = findings_for(&[healthy(1), healthy(2), unreachable_member(3)], Some(1));
-        assert!(
-            one_down.len() == 1 && one_down[0].0 == Severity::Warning && one_down[0].1.contains("one more voter"),
-            "{one_down:?}"
-        );
+        let [(Severity::Warning, message)] = &one_down[..] else { panic!("{one_down:?}") };
+        assert!(message.contains("one more voter"), "{message}");
         let two_down = findings_for(&[healthy(1), unreachable_member(2), unreachable_member(3)], None);
         assert!(two_down.len() == 3 && two_down[0].1.contains("1 of 3 voters"), "{two_down:?}");
         let deadlocked =
             healthy_member(1, |report| report["status"]["election_deadlock"] = "nobody can lead: why".into());
         let deadlocked = findings_for(&[deadlocked, healthy(2), healthy(3)], None);
         assert_eq!(deadlocked, [(Severity::Critical, "Nobody can lead: why.".into())]);
+        let certificate = json!({ "kind": "certificate", "file": "a.pem", "expires_at": "2026-12-23T" });
         for (key, value, expected_text) in [
             ("halted", json!("the disk is gone"), "stopped permanently"),
             ("removed", json!(true), "no longer a member"),
@@ -290,28 +264,19 @@ mod tests {
             ("disk", json!({ "full": true }), "is full"),
             ("disk", json!({ "state_bytes": 90, "state_max_bytes": 100 }), "has space for"),
             ("disk", json!({ "lag_ms": 700 }), "700 ms"),
-            (
-                "certificates",
-                json!([{ "kind": "certificate", "file": "a.pem", "expires_at": "2026-12-23T" }]),
-                "expires at",
-            ),
+            ("certificates", json!([certificate]), "expires at"),
             ("reload_errors", json!(["a.pem: it is empty"]), "previous version: a.pem"),
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
             let faulty = healthy_member(2, |report| report["status"][key] = value);
             let findings = findings_for(&[healthy(1), faulty, healthy(3)], Some(1));
-            let expected = usize::from(!expected_text.is_empty());
-            assert!(
-                findings.len() == expected && findings.iter().all(|one_down| one_down.1.contains(expected_text)),
-                "{key}: {findings:?}"
-            );
+            assert_eq!(findings.len(), usize::from(!expected_text.is_empty()), "{key}: {findings:?}");
+            assert!(findings.iter().all(|(_, message)| message.contains(expected_text)), "{key}: {findings:?}");
         }
         let skewed = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
         assert!(findings_for(&[healthy(1), skewed, healthy(3)], Some(1))[0].1.contains("2.5 s behind"));
         let alarm = |id| healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]));
-        assert_eq!(
-            findings_for(&[alarm(1), alarm(2), healthy(3)], Some(1)),
-            [(Severity::Critical, "It is full.".into())]
-        );
+        let findings = findings_for(&[alarm(1), alarm(2), healthy(3)], Some(1));
+        assert_eq!(findings, [(Severity::Critical, "It is full.".into())]);
     }
 }

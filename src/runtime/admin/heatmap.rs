@@ -42,8 +42,8 @@ impl Heatmap {
             self.columns.clear();
             self.newest_column = current_column;
         }
-        let missing = if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
-        for _ in 0..missing.min(COLUMNS as u64) {
+        let new_columns = if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
+        for _ in 0..new_columns.min(COLUMNS as u64) {
             if self.columns.len() == COLUMNS {
                 self.columns.pop_front();
             }
@@ -75,7 +75,7 @@ pub fn merge<'a>(heatmaps: impl Iterator<Item = &'a Value>, wall_s: u64) -> Valu
     for column in heatmaps.filter_map(Value::as_array).flatten() {
         let Some(column_id) = column[0].as_u64() else { continue };
         let rows = totals.entry(column_id).or_insert_with(|| vec![0; ROWS]);
-        let pairs: Vec<u64> = column[1].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
+        let pairs: Vec<u64> = super::json::items(&column[1]).filter_map(Value::as_u64).collect();
         for pair in pairs.chunks_exact(2) {
             if let Some(cell) = rows.get_mut(pair[0] as usize) {
                 *cell += pair[1];

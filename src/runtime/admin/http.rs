@@ -132,50 +132,41 @@ impl From<BadRequest> for Reply {
     }
 }
 
-/// Removes the reason from a `/readyz` reply, for callers without `Permission::View`.
-pub fn redact_readyz(reply: &Reply) -> Reply {
-    Reply::text(reply.code, if reply.code == 200 { "ready\n" } else { "not ready\n" })
+/// Returns the number of committed batches that the node has not applied yet.
+fn apply_lag(status: &Status) -> u64 {
+    status.leader_commit.max(status.commit).0.saturating_sub(status.applied.0)
 }
 
 pub fn readyz(status: Result<Status, NodeError>) -> Reply {
+    let not_ready = |reason: &str| Reply::text(503, format!("{reason}\n"));
     let status = match status {
         Ok(status) => status,
-        Err(error) => return Reply::text(503, format!("{error}\n")),
+        Err(error) => return not_ready(&error.to_string()),
     };
-    let lag = status.leader_commit.max(status.commit).0.saturating_sub(status.applied.0);
+    let lag = apply_lag(&status);
     match (&status.halt_reason, status.leader) {
-        (Some(reason), _) => Reply::text(503, format!("halted: {reason}\n")),
-        _ if status.removed => Reply::text(503, "this node has been removed from the cluster: stop it\n"),
-        (None, None) => Reply::text(503, status.election_deadlock.unwrap_or("no leader".into()) + "\n"),
+        (Some(reason), _) => not_ready(&format!("halted: {reason}")),
+        _ if status.removed => not_ready("this node has been removed from the cluster: stop it"),
+        (None, None) => not_ready(status.election_deadlock.as_deref().unwrap_or("no leader")),
         // Report not ready, because the ZooKeeper door rejects clients in this state.
         (None, Some(leader)) if !status.serving => {
-            Reply::text(503, format!("node {leader} is the leader, but no quorum has confirmed it yet\n"))
+            not_ready(&format!("node {leader} is the leader, but no quorum has confirmed it yet"))
         }
-        (None, Some(_)) if !status.is_bootstrapped => Reply::text(
-            503,
-            "waiting until the founding members are recorded in the log, which requires all of them to run\n",
-        ),
-        (None, Some(_)) if lag > READY_LAG_MAX => Reply::text(503, format!("catching up, {lag} batches to go\n")),
-        // Reads and deletions still work, so clients should still be sent here.
-        (None, Some(leader)) if status.disk.rejects_writes => Reply::text(
-            200,
-            format!(
-                "ready, node {leader} is the leader; the disks are full, and writes that add data are rejected: delete data, or \
-                 give the nodes more space\n"
-            ),
-        ),
-        (None, Some(leader)) if status.disk.is_full => Reply::text(
-            200,
-            format!("ready, node {leader} is the leader; the disk of this node is full: free some space on it\n"),
-        ),
-        (None, Some(leader)) => Reply::text(200, format!("ready, node {leader} is the leader\n")),
-    }
-}
-
-pub fn status_reply(status: Result<Status, NodeError>, files: &FileStatus) -> Reply {
-    match status {
-        Ok(status) => Reply::json(200, status_json(&status, files)),
-        Err(error) => error.into(),
+        _ if !status.is_bootstrapped => {
+            not_ready("waiting until the founding members are recorded in the log, which requires all of them to run")
+        }
+        _ if lag > READY_LAG_MAX => not_ready(&format!("catching up, {lag} batches to go")),
+        (None, Some(leader)) => {
+            // A node with a full disk is still ready, because it serves reads and deletions.
+            let warning = if status.disk.rejects_writes {
+                "; the disks are full, and writes that add data are rejected: delete data, or give the nodes more space"
+            } else if status.disk.is_full {
+                "; the disk of this node is full: free some space on it"
+            } else {
+                ""
+            };
+            Reply::text(200, format!("ready, node {leader} is the leader{warning}\n"))
+        }
     }
 }
 
@@ -203,7 +194,7 @@ pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
         "epoch": status.epoch.0,
         "commit": status.commit.0,
         "applied": status.applied.0,
-        "lag": status.leader_commit.max(status.commit).0.saturating_sub(status.applied.0),
+        "lag": apply_lag(status),
         "durable": status.durable.0,
         "last": status.last_index.0,
         "base": status.base.0,
@@ -267,10 +258,10 @@ pub fn command_reply(response: Result<AdminResponse, NodeError>) -> Reply {
 
 /// Writes the node's status as Prometheus metrics.
 pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
-    let is_leader = u64::from(status.leader == Some(status.node));
+    let (stats, disk) = (&status.replica_stats, &status.disk);
     for (name, help, value) in [
         ("leader_id", "The leader's id, 0 without one.", status.leader.map_or(0, |id| u64::from(id.0))),
-        ("is_leader", "1 if this node is the leader.", is_leader),
+        ("is_leader", "1 if this node is the leader.", u64::from(status.leader == Some(status.node))),
         ("epoch", "The current epoch (the term in Raft).", status.epoch.0),
         ("commit_index", "The last batch known to be committed.", status.commit.0),
         ("applied_index", "The last batch applied.", status.applied.0),
@@ -281,24 +272,20 @@ pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
         (
             "damaged_superblocks",
             "Copies of the superblock that were damaged when this node started.",
-            status.replica_stats.bad_superblocks,
+            stats.bad_superblocks,
         ),
         ("halted", "1 if this node has stopped permanently.", u64::from(status.halt_reason.is_some())),
         ("removed", "1 if this node has been removed from the cluster.", u64::from(status.removed)),
-        ("disk_limit_bytes", "Size limit of the data directory.", status.disk.limit_bytes),
-        ("disk_used_bytes", "Space used by the data directory.", status.disk.used_bytes),
-        ("state_bytes", "Size of a snapshot of the current state.", status.disk.state_bytes),
-        ("state_max_bytes", "Size of the largest state that fits on this node's disk.", status.disk.state_bytes_max),
+        ("disk_limit_bytes", "Size limit of the data directory.", disk.limit_bytes),
+        ("disk_used_bytes", "Space used by the data directory.", disk.used_bytes),
+        ("state_bytes", "Size of a snapshot of the current state.", disk.state_bytes),
+        ("state_max_bytes", "Size of the largest state that fits on this node's disk.", disk.state_bytes_max),
         (
             "disk_rejects_writes",
             "1 on a leader that rejects writes that add data, because no majority has disk space for them.",
-            u64::from(status.disk.rejects_writes),
+            u64::from(disk.rejects_writes),
         ),
-        (
-            "disk_full",
-            "1 on a node whose disk had no space for the last file that it needed.",
-            u64::from(status.disk.is_full),
-        ),
+        ("disk_full", "1 on a node whose disk had no space for the last file that it needed.", disk.is_full.into()),
         ("log_pending_bytes", "Size of the batches that wait in memory for this node's disk.", status.unwritten_bytes),
         ("boot_count", "Times that this node has started on its data directory.", status.boot.0),
     ] {
@@ -306,7 +293,6 @@ pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
     }
     let disk_lag = status.disk_lag.0 as f64 / 1e9;
     text.gauge("disk_lag_seconds", "How long the oldest batch has waited for this node's disk.", &[], disk_lag);
-    let stats = &status.replica_stats;
     for (name, help, value) in [
         ("elections", "Elections that this node has started.", stats.elections),
         ("repaired_batches", "Damaged batches that were repaired from peers.", stats.repairs),
@@ -327,10 +313,8 @@ pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
 pub fn write_expiry_gauges(text: &mut MetricsWriter, certificates: &[CertInfo]) {
     for cert in certificates {
         let Some(expiry_ms) = date::parse(&cert.expires_at) else { continue };
-        let (file, help) = (
-            cert.file.display().to_string(),
-            "Expiry time of a loaded certificate or revocation list, in seconds since 1970.",
-        );
+        let file = cert.file.display().to_string();
+        let help = "Expiry time of a loaded certificate or revocation list, in seconds since 1970.";
         text.gauge("certificate_expiry_seconds", help, &[("kind", cert.kind), ("file", &file)], expiry_ms / 1000);
     }
 }
@@ -345,10 +329,8 @@ mod tests {
     #[test]
     fn a_token_is_removed_from_the_query() {
         let (head, ()) = hyper::Request::get("/snapshot?a=1&token=secret&b").body(()).unwrap().into_parts();
-        assert_eq!(
-            Request::from_head(&head),
-            Request { token: "secret".into(), ..Request::new("GET", "/snapshot?a=1&b") }
-        );
+        let expected = Request { token: "secret".into(), ..Request::new("GET", "/snapshot?a=1&b") };
+        assert_eq!(Request::from_head(&head), expected);
     }
 
     #[test]
@@ -368,7 +350,7 @@ mod tests {
         let deadlocked =
             Status { leader: None, election_deadlock: Some("nobody can lead: why".into()), ..healthy.clone() };
         assert!(readyz(Ok(deadlocked.clone())).body.contains("nobody can lead"));
-        assert!(status_reply(Ok(deadlocked), &FileStatus::default()).body.contains("nobody can lead"));
+        assert_eq!(status_json(&deadlocked, &FileStatus::default())["election_deadlock"], "nobody can lead: why");
         let full = DiskStatus { is_full: true, ..DiskStatus::default() };
         for disk in [full, DiskStatus { rejects_writes: true, ..full }] {
             let reply = readyz(Ok(Status { disk, ..healthy.clone() }));
@@ -382,11 +364,8 @@ mod tests {
         assert!(removed.code == 503 && removed.body.contains("removed"));
         assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..healthy.clone() })).code, 503);
         assert_eq!(readyz(Err(NodeError::Unresponsive)).code, 503);
-        let counts = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
-        let body = status_reply(Ok(Status { replica_stats: counts, ..healthy }), &FileStatus::default()).body;
-        assert!(
-            body.contains("\"damaged_superblocks\":1") && body.contains("\"lag\":50") && body.contains("\"leader\":2"),
-            "{body}"
-        );
+        let replica_stats = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
+        let json = status_json(&Status { replica_stats, ..healthy }, &FileStatus::default());
+        assert_eq!(["damaged_superblocks", "lag", "leader"].map(|key| &json[key]), [1, 50, 2]);
     }
 }

@@ -1,6 +1,6 @@
 //! Recent latencies. The stages' histograms are cumulative, so recent values are the difference between two readings.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use hdrhistogram::Histogram;
 use quorate_observe::SharedHistogram;
@@ -45,19 +45,21 @@ impl LatencyTracker {
 
     /// Adds the operations since the last call to the window and the heatmap, and returns their number.
     fn sample(&mut self, wall_s: u64) -> u64 {
-        let count = self.record_delta();
-        self.heatmap.add(wall_s, self.recent.back().map_or(&[], |samples| samples));
-        count
-    }
-
-    fn record_delta(&mut self) -> u64 {
+        let samples = self.take_samples();
+        let count = samples.iter().map(|(_, count)| count).sum();
+        self.heatmap.add(wall_s, &samples);
         if self.recent.len() == WINDOW_SECS {
             self.recent.pop_front();
         }
+        self.recent.push_back(samples);
+        count
+    }
+
+    /// Returns the (latency in nanoseconds, count) pairs that were recorded since the last call.
+    fn take_samples(&mut self) -> Vec<(u64, u64)> {
         let count = self.source.histograms.iter().map(SharedHistogram::count).sum::<u64>();
         if count == self.last_count {
-            self.recent.push_back(Vec::new());
-            return 0;
+            return Vec::new();
         }
         let mut histograms = self.source.histograms.iter().map(SharedHistogram::read);
         let mut current = histograms.next().expect("a nonzero count implies a histogram");
@@ -66,23 +68,16 @@ impl LatencyTracker {
         if let Some(previous) = &self.previous {
             delta.subtract(previous).expect("cumulative counts only grow");
         }
-        let samples = delta.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value()));
-        self.recent.push_back(samples.collect());
         self.last_count = current.len();
         self.previous = Some(current);
-        delta.len()
+        delta.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value())).collect()
     }
 
     fn to_json(&self) -> Option<Value> {
-        let mut entries: Vec<(u64, u64)> = self.recent.iter().flatten().copied().collect();
-        entries.sort_unstable();
-        entries.dedup_by(|next, previous| {
-            let is_same = next.0 == previous.0;
-            previous.1 += if is_same { next.1 } else { 0 };
-            is_same
-        });
+        let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
+        self.recent.iter().flatten().for_each(|(nanos, count)| *counts.entry(*nanos).or_default() += count);
         let (component, op) = self.source.key;
-        (!entries.is_empty()).then(|| json!({ "source": component, "op": op, "histogram": entries }))
+        (!counts.is_empty()).then(|| json!({ "source": component, "op": op, "histogram": Vec::from_iter(counts) }))
     }
 }
 
@@ -103,10 +98,8 @@ impl LatencyTrackers {
 
     /// Returns the last hour's heatmap for one kind of operation.
     pub fn heatmap(&self, component: &str, op: &str) -> Value {
-        let mut trackers = self.doors.iter().chain(&self.stages);
-        trackers
-            .find(|tracker| tracker.source.key == (component, op))
-            .map_or(Value::Null, |tracker| tracker.heatmap.to_json())
+        let tracker = self.doors.iter().chain(&self.stages).find(|tracker| tracker.source.key == (component, op));
+        tracker.map_or(Value::Null, |tracker| tracker.heatmap.to_json())
     }
 
     pub fn to_json(&self) -> Value {
@@ -157,11 +150,8 @@ mod tests {
             let json = trackers.to_json();
             let samples =
                 merge_histograms(json["protocols"].as_array().unwrap().iter().map(|entry| &entry["histogram"]));
-            (
-                samples.len(),
-                samples.max() / 1_000_000,
-                json["throughput_history"].as_array().unwrap().last().unwrap().as_u64(),
-            )
+            let last_count = json["throughput_history"].as_array().unwrap().last().unwrap().as_u64();
+            (samples.len(), samples.max() / 1_000_000, last_count)
         };
         assert_eq!(tick(&[500, 5], 1), (20, 501, Some(20)));
         assert_eq!(tick(&[7], 3), (30, 501, Some(10)));

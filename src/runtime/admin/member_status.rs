@@ -11,6 +11,11 @@ pub struct MemberStatus {
     pub report: Result<Value, PeerError>,
 }
 
+/// Returns the reports of the members that have responded.
+pub fn reports(members: &[MemberStatus]) -> impl Iterator<Item = &Value> {
+    members.iter().filter_map(|member| member.report.as_ref().ok())
+}
+
 impl MemberStatus {
     pub fn id(&self) -> u8 {
         self.member.id.0

@@ -13,8 +13,8 @@ pub fn parse_id(text: &str) -> Result<NodeId, BadRequest> {
 
 /// Parses `/member/ID?address=A&role=R&incarnation=I`, which adds a member or replaces the member with that id. A new member
 /// starts as a learner.
-pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, BadRequest> {
-    let id = parse_id(text)?;
+pub fn parse_change<'a>(id: &str, param: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, BadRequest> {
+    let id = parse_id(id)?;
     let is_voter = match param("role") {
         Some("learner") => false,
         Some("voter") | None => true,
@@ -26,12 +26,12 @@ pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> 
             .map(Incarnation)
             .map_err(|_| "incarnation: 16 hexadecimal digits, as `quorate format` printed them")?,
     };
-    let mut steps = match (param("address"), param("role")) {
-        (None, Some("voter")) => Vec::new(),
-        (address, _) => {
-            vec![Step::AddLearner { id, incarnation, address: validate_address(address.unwrap_or_default())? }]
-        }
-    };
+    let mut steps = Vec::new();
+    // A request with `role=voter` and no address only promotes an existing learner.
+    if param("address").is_some() || param("role") != Some("voter") {
+        let address = validate_address(param("address").unwrap_or_default())?;
+        steps.push(Step::AddLearner { id, incarnation, address });
+    }
     steps.extend(is_voter.then_some(Step::Promote { id }));
     Ok(steps)
 }

@@ -100,18 +100,18 @@ impl NodeClient {
         let _guard = PendingGuard(self, request_id);
         self.requests.borrow_mut().send((request_id, request));
         self.waker.wake();
-        let (mut waited, mut interval) = (Duration::ZERO, Duration::from_micros(100));
+        let (mut elapsed, mut interval) = (Duration::ZERO, Duration::from_micros(100));
         loop {
             self.dispatch_responses();
             let received = self.pending.borrow_mut().get_mut(&request_id).and_then(Option::take);
             if let Some(response) = received {
                 return Ok(response);
             }
-            if waited >= timeout {
+            if elapsed >= timeout {
                 return Err(timeout_error);
             }
             time::sleep(interval).await;
-            waited += interval;
+            elapsed += interval;
             interval = (interval * 2).min(POLL_INTERVAL_MAX);
         }
     }

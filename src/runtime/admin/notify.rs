@@ -5,20 +5,21 @@ use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time;
 
-use super::{Backend, http};
+use super::{http, server::Server};
 use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between two checks for a removal, and the delay before the exit.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
-pub async fn notify_when_ready(backend: &Backend) {
-    while http::readyz(backend.node_client.cached_status().await).code != 200 {
+pub async fn notify_when_ready(server: Rc<Server>) {
+    while http::readyz(server.backend.node_client.cached_status().await).code != 200 {
         time::sleep(POLL_INTERVAL).await;
     }
     // Keep this wording. etcd logs the same line, and existing tools wait for it.
@@ -33,14 +34,14 @@ pub async fn notify_when_ready(backend: &Backend) {
 }
 
 /// Exits the process after this node's removal, with the same delay and log messages as etcd.
-pub async fn exit_when_removed(backend: &Backend) {
-    while !backend.node_client.cached_status().await.is_ok_and(|status| status.removed) {
+pub async fn exit_when_removed(server: Rc<Server>) {
+    while !server.backend.node_client.cached_status().await.is_ok_and(|status| status.removed) {
         time::sleep(REMOVAL_DELAY).await;
     }
     time::sleep(REMOVAL_DELAY).await;
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
     tracing::warn!("data-dir used by this member must be removed");
-    backend.is_removed.store(true, Ordering::Release);
+    server.backend.is_removed.store(true, Ordering::Release);
     threads::request_stop();
 }
 

@@ -7,23 +7,22 @@ use quorate_base::{Member, NodeId, Role, host_of};
 use quorate_wire::date;
 use serde_json::{Value, json};
 
-use super::findings::{self, Finding};
+use super::findings;
 use super::http::{self, FileStatus};
 use super::latencies::merge_histograms;
-use super::member_status::MemberStatus;
+use super::member_status::{MemberStatus, reports};
 use super::node_client::NodeError;
 use super::peer_client::PEER_TIMEOUT;
-use super::{Backend, heatmap};
+use super::{Backend, heatmap, json};
 use crate::clock;
 
 impl Backend {
     /// This node's status, for its own pages and for other nodes.
     pub async fn local_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
-        let peer = status.config.members().iter().find(|member| member.id == status.node);
-        let admin = self
-            .admin_address
-            .map(|address| url(address, self.tls.is_some(), peer.map_or("", |member| &member.address)));
+        let member = status.config.members().iter().find(|member| member.id == status.node);
+        let peer_address = member.map_or("", |member| &member.address);
+        let admin = self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
         let problems: Vec<_> =
             self.doors.browser.problems().into_iter().map(|(message, remedy)| [message, remedy]).collect();
         Ok(json!({
@@ -70,11 +69,8 @@ impl Backend {
             let member = Member::new(status.node, Default::default(), Role::Learner, "");
             statuses.push(MemberStatus { member, report: Ok(local) });
         }
-        Ok(cluster_json(
-            Some(status.node.0.into()),
-            &statuses,
-            &date::format(clock::wall_ms() + findings::EXPIRY_WARNING_MS),
-        ))
+        let expiry_cutoff = date::format(clock::wall_ms() + findings::EXPIRY_WARNING_MS);
+        Ok(cluster_json(status.node, &statuses, &expiry_cutoff))
     }
 }
 
@@ -83,36 +79,31 @@ impl Backend {
 fn url(address: SocketAddr, is_tls: bool, peer: &str) -> String {
     let scheme = if is_tls { "https" } else { "http" };
     match host_of(peer) {
-        host if address.ip().is_unspecified() && host.contains(':') => {
-            format!("{scheme}://[{host}]:{}", address.port())
-        }
-        host if address.ip().is_unspecified() && !host.is_empty() => {
-            format!("{scheme}://{host}:{}", address.port())
-        }
-        _ => format!("{scheme}://{address}"),
+        host if host.is_empty() || !address.ip().is_unspecified() => format!("{scheme}://{address}"),
+        host if host.contains(':') => format!("{scheme}://[{host}]:{}", address.port()),
+        host => format!("{scheme}://{host}:{}", address.port()),
     }
 }
 
 /// Builds the response of `/cluster`. Certificates that expire before `expiry_cutoff` are reported as findings.
-fn cluster_json(queried_node: Option<u64>, statuses: &[MemberStatus], expiry_cutoff: &str) -> Value {
+fn cluster_json(queried_node: NodeId, statuses: &[MemberStatus], expiry_cutoff: &str) -> Value {
     let max_commit = statuses.iter().map(|node| node.status_number("commit")).max().unwrap_or(0);
     let epoch = statuses.iter().map(|node| node.status_number("epoch")).max().unwrap_or(0);
     // Ignore nodes in an older epoch, because they have missed the last election.
     let in_epoch = statuses.iter().filter(|node| node.status_number("epoch") == epoch);
     let leader = in_epoch.filter_map(|node| node.status()?["leader"].as_u64()).next();
     let members: Vec<Value> = statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
-    let findings = findings::diagnose(statuses, leader, max_commit, expiry_cutoff);
     let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())));
     let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
     json!({
-        "queried_node": queried_node,
+        "queried_node": queried_node.0,
         "cluster": cluster,
         "leader": leader,
         "epoch": epoch,
         "commit": max_commit,
         "members": members,
         "plan": leader_status.and_then(MemberStatus::status).map(|status| &status["plan"]),
-        "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
+        "findings": findings::diagnose(statuses, leader, max_commit, expiry_cutoff),
         "operations": operation_stats(statuses),
         "write_breakdown": write_latency_breakdown(statuses, leader),
         "throughput_history": throughput_history(statuses),
@@ -136,7 +127,7 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
         Role::Voter if status["leader"].is_null() => "leaderless",
         Role::Voter => "follower",
     };
-    let trackers = report["latencies"]["protocols"].as_array().into_iter().flatten();
+    let trackers = json::items(&report["latencies"]["protocols"]);
     let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker)); // `sum` would give -0.0 for an empty list.
     json!({
         "id": id.0,
@@ -159,40 +150,35 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
 
 /// Returns the operations per second for one kind of operation on one node.
 fn rate(report: &Value, tracker: &Value) -> f64 {
-    let pairs = tracker["histogram"].as_array().into_iter().flatten();
-    let count: u64 = pairs.filter_map(|pair| pair[1].as_u64()).sum();
+    let count: u64 = json::items(&tracker["histogram"]).filter_map(|pair| pair[1].as_u64()).sum();
     count as f64 / report["latencies"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
 }
 
 /// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent batches. The remaining client
 /// latency comes from edges, queues and forwarding to the leader.
 fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
-    let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
-    let mean = |samples: Vec<&Value>| {
-        let latency = merge_histograms(samples.into_iter());
-        (!latency.is_empty()).then(|| latency.mean() / 1e9)
-    };
-    let stage = |name: &str| {
-        let samples = leader_status["latencies"]["stages"].as_array()?;
-        mean(samples.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["histogram"]).collect())
-    };
-    let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
-    let trackers = reports.flat_map(|report| report["latencies"]["protocols"].as_array().into_iter().flatten());
+    let leader_report = statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
+    let stage = |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
     let total =
-        mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["histogram"]).collect())?;
+        mean_seconds(reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"])), "write")?;
     let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
     let disk = disk.min(commit);
     let rest = (total - commit - apply).max(0.0);
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))
 }
 
+/// Returns the mean latency of the operation `op` in `trackers`, or `None` if they have no samples of it.
+fn mean_seconds<'a>(trackers: impl Iterator<Item = &'a Value>, op: &str) -> Option<f64> {
+    let latency = merge_histograms(trackers.filter(|tracker| tracker["op"] == op).map(|tracker| &tracker["histogram"]));
+    (!latency.is_empty()).then(|| latency.mean() / 1e9)
+}
+
 /// Returns the cluster-wide rate and latency percentiles, in seconds, of each kind of operation.
 fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
-    for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
-        for tracker in report["latencies"]["protocols"].as_array().into_iter().flatten() {
-            let (door, op) =
-                (tracker["source"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
+    for report in reports(statuses) {
+        for tracker in json::items(&report["latencies"]["protocols"]) {
+            let [door, op] = ["source", "op"].map(|key| tracker[key].as_str().unwrap_or_default());
             let (samples, total) = kinds.entry((door, op)).or_default();
             samples.push(&tracker["histogram"]);
             *total += rate(report, tracker);
@@ -211,18 +197,15 @@ fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
 
 /// Returns the kinds of operation that any node has served since it started.
 fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
-    let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
-    let entries = reports.flat_map(|report| report["latencies"]["kinds"].as_array().into_iter().flatten());
+    let entries = reports(statuses).flat_map(|report| json::items(&report["latencies"]["kinds"]));
     entries.filter_map(|kind| Some((kind[0].as_str()?, kind[1].as_str()?))).collect()
 }
 
 /// Returns the cluster-wide operation count for each recent second, oldest first.
 fn throughput_history(statuses: &[MemberStatus]) -> Vec<u64> {
     let mut totals = Vec::new();
-    for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
-        for (seconds_ago, count) in
-            report["latencies"]["throughput_history"].as_array().into_iter().flatten().rev().enumerate()
-        {
+    for report in reports(statuses) {
+        for (seconds_ago, count) in json::items(&report["latencies"]["throughput_history"]).rev().enumerate() {
             totals.resize(totals.len().max(seconds_ago + 1), 0);
             totals[seconds_ago] += count.as_u64().unwrap_or(0);
         }
@@ -261,7 +244,7 @@ pub mod tests {
     #[test]
     fn members_are_listed_together_and_their_operations_are_summed() {
         let lagging = healthy_member(2, |report| report["status"]["applied"] = 860.into());
-        let page = cluster_json(Some(2), &[healthy_member(1, |_| {}), lagging, unreachable_member(3)], "");
+        let page = cluster_json(NodeId(2), &[healthy_member(1, |_| {}), lagging, unreachable_member(3)], "");
         let roles: Vec<_> = page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
         assert_eq!(roles, [Some("leader"), Some("follower"), Some("unreachable")]);
         assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));

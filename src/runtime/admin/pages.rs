@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_doors::{Page, StateView};
-use quorate_pipeline::channel::ChannelWaker;
 
 use super::Backend;
 use super::http::{CSP_DENY_ALL, Reply};
@@ -19,7 +18,7 @@ const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 impl Backend {
     pub async fn page(&self, door: u32, name: &str) -> Reply {
         if let Some(request_id) = self.doors.request_page_data(door, name) {
-            self.wakers.iter().for_each(|waker| waker.wake());
+            self.wake_loops();
             for _ in 0..PAGE_POLLS_MAX {
                 if self.doors.is_page_ready(door, request_id) {
                     break;
@@ -32,12 +31,9 @@ impl Backend {
     }
 
     /// Renders a page of the data browser.
-    pub async fn data_page(&self, name: &str, query: &str) -> Reply {
-        match self.read_view(name).await.map(|view| view.render(name, query)) {
-            Ok(Some(page)) => Reply::json(200, page),
-            Ok(None) => Reply::error(404, "there is no such page or record"),
-            Err(reply) => reply,
-        }
+    pub async fn data_page(&self, name: &str, query: &str) -> Result<Reply, Reply> {
+        let page = self.read_view(name).await?.render(name, query);
+        Ok(page.map_or_else(|| Reply::error(404, "there is no such page or record"), |page| Reply::json(200, page)))
     }
 
     /// Obtains a read view of the replicated data for the page `name`.
@@ -45,7 +41,7 @@ impl Backend {
         let browser = &self.doors.browser;
         let mut request_id = browser.request_view(name);
         for _ in 0..VIEW_POLLS_MAX {
-            self.wakers.iter().for_each(|waker| waker.wake());
+            self.wake_loops();
             tokio::time::sleep(VIEW_POLL_INTERVAL).await;
             if let Some(view) = browser.take_view(name, &mut request_id) {
                 return Ok(view);

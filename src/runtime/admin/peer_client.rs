@@ -112,10 +112,8 @@ mod tests {
 
     #[test]
     fn clock_skew_excludes_the_network_delay() {
-        assert_eq!(
-            [990, 1000, 1015, 1020, 5000].map(|remote_ms| clock_skew_ms(remote_ms, 1000, 1020)),
-            [-10, 0, 0, 0, 3980]
-        );
+        let skews_ms = [990, 1000, 1015, 1020, 5000].map(|remote_ms| clock_skew_ms(remote_ms, 1000, 1020));
+        assert_eq!(skews_ms, [-10, 0, 0, 0, 3980]);
         assert_eq!(clock_skew_ms(700, 1000, 900), -300, "this clock was set back meanwhile");
     }
 }

@@ -20,11 +20,11 @@ pub enum Route {
     Cluster,
     /// The latencies of one operation over the last hour. Holds the door and the operation's name.
     LatencyHistory(String, String),
-    /// Traces of individual batches: see `traces`.
+    /// The traces of the batches that the given selector chooses. The module `traces` describes the selectors.
     Traces(String),
     /// The newest lines of the log.
     Log,
-    /// A snapshot of the current state.
+    /// Downloads a snapshot of the current state.
     Download,
     /// An operator command that the node executes.
     Command(AdminRequest),
@@ -72,9 +72,9 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /heatmap", Some(Permission::View), |_, query| {
         let word =
             |name| query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
-        let selector =
+        let (source, op) =
             word("source").zip(word("op")).ok_or("specify the operations, for example source=batch&op=disk")?;
-        Ok(Route::LatencyHistory(selector.0.into(), selector.1.into()))
+        Ok(Route::LatencyHistory(source.into(), op.into()))
     }),
     endpoint("GET /trace", Some(Permission::View), |_, query| {
         Ok(Route::Traces(query_param(query, "select").unwrap_or("slowest").to_owned()))
@@ -83,7 +83,7 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
     endpoint("GET /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Download)),
     endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| Ok(Route::Data(name.into(), query.into()))),
-    // This needs `ReadAll`, because the response contains session ids, and an id can be enough to resume a session.
+    // The listing needs `ReadAll`, because it contains session ids, and an id can be enough to resume a session.
     endpoint("GET /connections", Some(Permission::ReadAll), |_, query| {
         let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
         Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))
@@ -92,14 +92,12 @@ pub const ENDPOINTS: [Endpoint; 23] = [
         Ok(Route::Terminate(TerminationTarget::parse_connection(id)?))
     }),
     endpoint("DELETE /session/ID", Some(Permission::Operate), |id, _| {
-        Ok(Route::Terminate(TerminationTarget::Session(
-            SessionRef::parse_session(id).ok_or("expected a session id, as shown by /connections")?,
-        )))
+        let session = SessionRef::parse_session(id).ok_or("expected a session id, as shown by /connections")?;
+        Ok(Route::Terminate(TerminationTarget::Session(session)))
     }),
     endpoint("DELETE /lease/ID", Some(Permission::Operate), |id, _| {
-        Ok(Route::Terminate(TerminationTarget::Session(
-            SessionRef::parse_lease(id).ok_or("expected a lease id in hexadecimal")?,
-        )))
+        let lease = SessionRef::parse_lease(id).ok_or("expected a lease id in hexadecimal")?;
+        Ok(Route::Terminate(TerminationTarget::Session(lease)))
     }),
     // Taking a backup does not require permission to change the cluster.
     endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Command(AdminRequest::Snapshot))),
@@ -108,31 +106,24 @@ pub const ENDPOINTS: [Endpoint; 23] = [
         Some(Ok(id @ 1..)) => Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id))))),
         Some(_) => Err("to: a node's id, 1 to 255".into()),
     }),
-    endpoint("POST /member", Some(Permission::Operate), |_, query| {
-        Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_plan(query)?)))
-    }),
+    endpoint("POST /member", Some(Permission::Operate), |_, query| members::parse_plan(query).map(change_members)),
     endpoint("POST /member/ID", Some(Permission::Operate), |id, query| {
-        Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_change(id, |name| query_param(query, name))?)))
+        members::parse_change(id, |name| query_param(query, name)).map(change_members)
     }),
     endpoint("DELETE /member/ID", Some(Permission::Operate), |id, _| {
-        Ok(Route::Command(AdminRequest::ChangeMembers(vec![Step::Remove { id: members::parse_id(id)? }])))
+        Ok(change_members(vec![Step::Remove { id: members::parse_id(id)? }]))
     }),
-    endpoint("DELETE /plan", Some(Permission::Operate), |_, _| {
-        Ok(Route::Command(AdminRequest::ChangeMembers(Vec::new())))
-    }),
+    endpoint("DELETE /plan", Some(Permission::Operate), |_, _| Ok(change_members(Vec::new()))),
     endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
     endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
     endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
-        quorate_mover::MoveCommand::parse(name, query)
-            .map(Route::MoveCommand)
-            .map_err(|error| BadRequest(error.to_string()))
+        let command = quorate_mover::MoveCommand::parse(name, query).map_err(|error| BadRequest(error.to_string()))?;
+        Ok(Route::MoveCommand(command))
     }),
 ];
 
-impl Endpoint {
-    fn method_and_path(&self) -> (&'static str, &'static str) {
-        self.name.split_once(' ').expect("a method and a path")
-    }
+fn change_members(steps: Vec<Step>) -> Route {
+    Route::Command(AdminRequest::ChangeMembers(steps))
 }
 
 fn query_param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
@@ -175,7 +166,7 @@ pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMat
     }
     let (mut is_known_path, mut paths) = (false, Vec::new());
     for endpoint in &ENDPOINTS {
-        let (method, pattern) = endpoint.method_and_path();
+        let (method, pattern) = endpoint.name.split_once(' ').expect("the name has a method and a path");
         let id = match pattern.strip_suffix("ID") {
             Some(prefix) => path.strip_prefix(prefix).filter(|id| !id.is_empty() && !id.contains('/')),
             None => (path == pattern).then_some(""),

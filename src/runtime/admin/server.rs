@@ -20,7 +20,7 @@ use super::http::{self, Reply, Request};
 use super::node_client::NodeError;
 use super::response_cache::ResponseCache;
 use super::routes::{self, Route};
-use super::{Backend, connections, csrf, dashboard, peer_requests, token};
+use super::{Backend, connections, csrf, dashboard, json, peer_requests, token};
 use crate::clock;
 
 /// The lifetime of the cached cluster status, which limits how often dashboards query all members.
@@ -65,9 +65,9 @@ impl Job {
 
 impl Client {
     pub fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
-        let certified = self.identity.as_ref().filter(|identity| !identity.subject.is_empty());
+        let identity = self.identity.as_ref().filter(|identity| !identity.subject.is_empty());
         let principal =
-            certified.map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| &identity.subject);
+            identity.map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| &identity.subject);
         AuditEvent { door: "admin", user: principal, from: self.from, action }
     }
 }
@@ -105,7 +105,7 @@ impl Server {
             ["node"] => Ok(self.backend.local_status().await?),
             ["move"] => Ok(self.backend.local_move_report()),
             ["trace", selector] => Ok(self.backend.local_traces(selector).await?),
-            ["hour", selector, op] => Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(selector, op) })),
+            ["hour", component, op] => Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(component, op) })),
             ["connections", sort_key] => match connections::parse_sort_key(sort_key) {
                 Some(sort_key) => Ok(self.backend.local_connections(sort_key).await),
                 None => Err("connections can be sorted by requests, watches or unread bytes".into()),
@@ -130,8 +130,7 @@ impl Server {
             return Vec::new();
         }
         let status = self.cluster_status().await.unwrap_or_default();
-        let peers = status["members"].as_array().into_iter().flatten();
-        let peers = peers.filter(|member| member["id"] != status["queried_node"]);
+        let peers = json::items(&status["members"]).filter(|member| member["id"] != status["queried_node"]);
         peers.filter_map(|member| member["admin"].as_str().map(str::to_owned)).collect()
     }
 
@@ -164,43 +163,35 @@ impl Server {
         let route_match = routes::match_route(request, &self.backend.doors)?;
         let separator = if request.query.is_empty() { "" } else { "?" };
         let request_line = format!("{} {}{separator}{}", request.method, request.path, request.query);
-        let identity = client.identity.as_deref();
-        if let Some(permission) = route_match.permission
-            && let Some(error) = csrf::rejection_reason(
-                request,
-                permission,
-                client.from,
-                self.backend.tls.is_some(),
-                self.can_dashboard_write(),
-            )
-        {
-            let log_line = || client.audit_event(&request_line).denial_line(&error);
-            self.audit.borrow_mut().log_denial(clock::now(), ("browser", b""), client.from, log_line);
-            return Err(Reply::error(403, error));
-        }
-        if let Some(permission) = route_match.permission
-            && !self.is_allowed(client, permission)
-        {
-            let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
-            let log_line =
-                || client.audit_event(&request_line).denial_line(&format!("lacks {}", permission.config_key()));
-            let needs_token = permission != Permission::View && self.backend.permissions.current().is_by_token();
-            // Do not log a missing token, because the CLI always tries without the token first.
-            if !needs_token || !request.token.is_empty() {
-                self.audit.borrow_mut().log_denial(clock::now(), (route_match.name, subject), client.from, log_line);
-            }
-            return Err(match needs_token {
-                true => self.backend.token.challenge(clock::now(), permission),
-                false => {
-                    Reply::error(403, permissions::denied_message(identity, permission, self.backend.tls.is_some()))
-                }
-            });
-        }
         let (endpoint, permission) = (route_match.name, route_match.permission);
+        if let Some(permission) = permission {
+            let log_denial = |key, reason: &str| {
+                let log_line = || client.audit_event(&request_line).denial_line(reason);
+                self.audit.borrow_mut().log_denial(clock::now(), key, client.from, log_line);
+            };
+            let (is_tls, can_write) = (self.backend.tls.is_some(), self.can_dashboard_write());
+            if let Some(reason) = csrf::rejection_reason(request, permission, client.from, is_tls, can_write) {
+                log_denial(("browser", &b""[..]), &reason);
+                return Err(Reply::error(403, reason));
+            }
+            if !self.is_allowed(client, permission) {
+                let identity = client.identity.as_deref();
+                let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
+                let needs_token = permission != Permission::View && self.backend.permissions.current().is_by_token();
+                // Do not log a missing token, because the CLI always tries without the token first.
+                if !needs_token || !request.token.is_empty() {
+                    log_denial((endpoint, subject), &format!("lacks {}", permission.config_key()));
+                }
+                return Err(match needs_token {
+                    true => self.backend.token.challenge(clock::now(), permission),
+                    false => Reply::error(403, permissions::denied_message(identity, permission, is_tls)),
+                });
+            }
+        }
         Ok(Job { route: route_match.into_route()?, endpoint, permission, request_line })
     }
 
-    /// Executes a job. Writes the audit line of a privileged one, unless it starts a download.
+    /// Executes a job. Writes an audit line for a privileged job, except for a download, which is audited when it ends.
     pub async fn run(&self, job: Job, client: &Client) -> Outcome {
         let is_privileged = job.is_privileged();
         let span = tracing::error_span!("request", endpoint = job.endpoint);
@@ -216,28 +207,31 @@ impl Server {
         let backend = &self.backend;
         Ok(Outcome::Reply(match route {
             Route::Healthz => Reply::text(200, "ok\n"),
-            Route::Readyz => {
-                let reply = http::readyz(backend.node_client.cached_status().await);
-                if self.is_allowed(client, Permission::View) { reply } else { http::redact_readyz(&reply) }
-            }
+            Route::Readyz => match http::readyz(backend.node_client.cached_status().await) {
+                reply if self.is_allowed(client, Permission::View) => reply,
+                // Other clients get only the status, without the reason.
+                Reply { code, .. } => Reply::text(code, if code == 200 { "ready\n" } else { "not ready\n" }),
+            },
             Route::File(path) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),
             Route::Cluster => self.cluster_page(client).await?,
             Route::Metrics => Reply::text(200, self.metrics().await),
-            Route::Status => http::status_reply(backend.node_client.status().await, &backend.file_status()),
-            Route::LatencyHistory(selector, op) => Reply::json(200, backend.heatmap(&selector, &op).await?),
+            Route::Status => {
+                Reply::json(200, http::status_json(&backend.node_client.status().await?, &backend.file_status()))
+            }
+            Route::LatencyHistory(component, op) => Reply::json(200, backend.heatmap(&component, &op).await?),
             Route::Traces(selector) => match backend.traces(&selector).await {
                 Ok(traces) => Reply::json(200, traces),
                 Err(error) => Reply::error(503, error.to_string()),
             },
             Route::Command(command) => backend.run_command(command, request_line).await,
-            Route::Connections(sort_key) => backend.connections(sort_key).await,
+            Route::Connections(sort_key) => Reply::json(200, backend.connections(sort_key).await?),
             Route::Terminate(target) => backend.terminate(&target, request_line).await,
             Route::Move => backend.move_report().await,
             Route::MoveData => backend.move_data(),
             Route::MoveCommand(command) => backend.move_command(command, request_line).await,
             Route::Log => Reply::text(200, recent_log_text()),
             Route::Page(door, name) => backend.page(door, &name).await,
-            Route::Data(name, query) => backend.data_page(&name, &query).await,
+            Route::Data(name, query) => backend.data_page(&name, &query).await?,
             Route::Download => return Ok(Outcome::Download(Box::new(Download::prepare(backend).await?))),
         }))
     }

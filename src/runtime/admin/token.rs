@@ -1,14 +1,12 @@
 //! The admin token. A client that presents it proves that it can read the node's data directory.
 //!
 //! Any local process can take the port of a stopped node. So a node generates a new token at each start, and the CLI never sends
-//! the token itself. It sends a *proof*: an HMAC over the node's nonce, the dialled address, and the request. A node accepts each
-//! nonce once, and only with its own address, so an impostor can neither keep a proof nor relay it to another port.
+//! the token itself. The CLI sends a *proof*: an HMAC over the node's nonce, the dialled address, and the request. A node accepts
+//! each nonce once, and only with its own address, so an impostor can neither replay a proof nor relay it to another port.
 
 use std::cell::RefCell;
-use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use quorate_base::{Nanos, Permission};
@@ -34,7 +32,9 @@ pub fn from_environment() -> Option<String> {
 /// Reads the token for `admin_address` from `file`. The path comes from the server, which may be an impostor, so this returns the
 /// content only if it is a token for that address.
 pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
-    (file.ends_with(FILE_NAME) && file.is_file()).then_some(())?;
+    if !file.ends_with(FILE_NAME) || !file.is_file() {
+        return None;
+    }
     let mut token = String::new();
     std::fs::File::open(file).ok()?.take(128).read_to_string(&mut token).ok()?;
     let (secret, address) = token.split_once('@')?;
@@ -128,7 +128,7 @@ impl Token {
 
 /// Writes in place, which needs no free space if the file exists.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let mut file = crate::dir::private_options().open(path)?;
     file.write_all(text.as_bytes())?;
     file.set_len(text.len() as u64)
 }
@@ -163,10 +163,8 @@ mod tests {
         let valid_request = proof("lasting", own_addr, node.nonce(now));
         assert!(!node.accepts(now, &proof("wrong", own_addr, node.nonce(now))));
         assert!(!node.accepts(now, &proof("lasting", other_addr, node.nonce(now))), "relayed from another port");
-        assert!(
-            !node.accepts(now, &proof("lasting", own_addr, previous_boot.nonce(now))),
-            "collected before the start"
-        );
+        let stale_request = proof("lasting", own_addr, previous_boot.nonce(now));
+        assert!(!node.accepts(now, &stale_request), "collected before the start");
         assert!(!node.accepts(now, &request("/snapshot?a", &valid_request.token)), "another request");
         assert!(!node.accepts(now.plus(NONCE_TTL), &valid_request), "expired");
         assert!(node.accepts(now, &valid_request));

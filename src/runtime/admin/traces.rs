@@ -86,21 +86,19 @@ impl Backend {
         let traces = self.collect_traces(selector).await?;
         let batches = leader_traces(traces, selector == "last");
         let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();
-        let member_traces = match indexes.is_empty() {
-            true => Vec::new(),
-            false => self.collect_traces(&format!("batches-{}", indexes.join("-"))).await?,
-        };
+        if indexes.is_empty() {
+            return Ok(json!({ "batches": [] }));
+        }
+        let member_traces = self.collect_traces(&format!("batches-{}", indexes.join("-"))).await?;
         Ok(json!({ "batches": join_member_traces(batches, &member_traces) }))
     }
 
     async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, TraceError> {
-        let status = self.node_client.cached_status().await?;
-        let peers = status.other_members();
+        let peers = self.node_client.cached_status().await?.other_members();
         let local = self.local_traces(selector).await?;
-        let mut results = self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
-        results.push(Ok(local));
-        let responses = results.into_iter().filter_map(Result::ok);
-        Ok(responses.flat_map(|mut response| response["traces"].as_array_mut().map(std::mem::take)).flatten().collect())
+        let results = self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
+        let responses = results.iter().flatten().chain([&local]);
+        Ok(responses.flat_map(|response| super::json::items(&response["traces"])).cloned().collect())
     }
 }
 
@@ -135,25 +133,14 @@ mod tests {
         assert_eq!(parse_selector("slowest"), Some(TraceQuery::Slowest));
         assert_eq!(parse_selector("minute-29000000"), Some(TraceQuery::Minute(29_000_000)));
         assert_eq!(parse_selector("batches-7-9"), Some(TraceQuery::Batches(vec![Index(7), Index(9)])));
-        assert_eq!(
-            [
-                parse_selector("minute-"),
-                parse_selector("slowest-1"),
-                parse_selector("batches-7-"),
-                parse_selector("all")
-            ],
-            [const { None }; 4]
-        );
+        assert_eq!(["minute-", "slowest-1", "batches-7-", "all"].map(parse_selector), [const { None }; 4]);
     }
 
     #[test]
     fn the_trace_of_the_leader_comes_first_followed_by_the_others() {
-        let trace = |node: u8, index: u64, leads: bool, ms: u64| {
-            let applied = Some(Nanos::from_millis(ms));
-            trace_json(
-                node,
-                &Trace { index: Index(index), is_leader: leads, applied_after: applied, ..Trace::default() },
-            )
+        let trace = |node: u8, index: u64, is_leader: bool, ms: u64| {
+            let applied_after = Some(Nanos::from_millis(ms));
+            trace_json(node, &Trace { index: Index(index), is_leader, applied_after, ..Trace::default() })
         };
         let traces = vec![trace(1, 7, true, 5), trace(2, 7, false, 90), trace(1, 8, true, 40), trace(3, 9, true, 1)];
         let batches = leader_traces(traces.clone(), false);

@@ -27,14 +27,14 @@ static BLOCK_CACHE: Mutex<BlockCache> = Mutex::new(BlockCache::new(0));
 
 thread_local! {
     /// The bytes that this thread has not added to `ALLOCATED` yet, and the amount at which it adds them.
-    static UNCOUNTED: Cell<i64> = const { Cell::new(0) };
-    static UNCOUNTED_MAX: Cell<i64> = const { Cell::new(0) };
+    static UNFLUSHED_BYTES: Cell<i64> = const { Cell::new(0) };
+    static FLUSH_THRESHOLD: Cell<i64> = const { Cell::new(0) };
 }
 
 /// Lets this thread update the shared count in batches. A thread's last batch is lost when it exits, so only threads that run as
 /// long as the process may call this.
 pub fn count_in_batches() {
-    UNCOUNTED_MAX.set(FLUSH_BYTES);
+    FLUSH_THRESHOLD.set(FLUSH_BYTES);
 }
 
 /// A cache of freed blocks as (address, usable size) pairs, oldest first.
@@ -53,7 +53,8 @@ impl BlockCache {
     fn remove(&mut self, index: usize) -> usize {
         let (address, size) = self.blocks[index];
         self.blocks.copy_within(index + 1..self.count, index);
-        (self.count, self.bytes) = (self.count - 1, self.bytes - size);
+        self.count -= 1;
+        self.bytes -= size;
         address
     }
 
@@ -68,7 +69,8 @@ impl BlockCache {
     /// Caches a block. Evicts the oldest blocks through `free` while the cache exceeds its limits.
     fn put(&mut self, address: usize, size: usize, mut free: impl FnMut(usize)) {
         self.blocks[self.count] = (address, size);
-        (self.count, self.bytes) = (self.count + 1, self.bytes + size);
+        self.count += 1;
+        self.bytes += size;
         while self.count == CACHED_BLOCKS_MAX || self.bytes > self.bytes_max {
             free(self.remove(0));
         }
@@ -97,11 +99,11 @@ unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
         return;
     }
     // A glibc chunk has an 8-byte header, is a multiple of 16 bytes, and has at least 32 bytes.
-    let mut pending = UNCOUNTED.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
-    if pending.abs() >= UNCOUNTED_MAX.get() {
+    let mut pending = UNFLUSHED_BYTES.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
+    if pending.abs() >= FLUSH_THRESHOLD.get() {
         ALLOCATED[0].fetch_add(std::mem::take(&mut pending), Ordering::Relaxed);
     }
-    UNCOUNTED.set(pending);
+    UNFLUSHED_BYTES.set(pending);
 }
 
 /// The system's allocator, with a count of the bytes in use.

@@ -27,12 +27,11 @@ pub struct HostTls {
 impl Args {
     /// Validates the TLS keys. The certificate, key and CA files must be given together or not at all.
     pub(super) fn tls(&self) -> Result<Option<(tls::TlsOptions, ClientAuth)>, ConfigError> {
-        let (cert, key, ca) = (&self.tls_cert, &self.tls_key, &self.tls_ca);
-        match (cert.clone(), key.clone(), ca.clone()) {
+        match (self.tls_cert.clone(), self.tls_key.clone(), self.tls_ca.clone()) {
             (Some(cert), Some(key), Some(ca)) => {
                 let (ca, crl) = (Some(ca), self.tls_crl.clone());
-                let paths = tls::TlsOptions { cert, key, ca, crl, ..tls::TlsOptions::default() };
-                Ok(Some((paths, self.tls_client_auth.unwrap_or_default())))
+                let options = tls::TlsOptions { cert, key, ca, crl, ..tls::TlsOptions::default() };
+                Ok(Some((options, self.tls_client_auth.unwrap_or_default())))
             }
             (None, None, None) if self.tls_crl.is_some() => {
                 Err(config_error("tls-crl", "needs --tls-cert, --tls-key and --tls-ca"))

@@ -6,6 +6,12 @@ use quorate_realms::kv::ops::{Retention, StoragePolicy};
 
 use super::*;
 
+const TLS: &str = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
+
+fn check(text: &str) -> Result<Config, ConfigError> {
+    Args::from_toml(text)?.check(2)
+}
+
 fn parse_flags(flags: &[&str]) -> Args {
     let command = Args::augment_args(clap::Command::new("t").no_binary_name(true));
     Args::from_arg_matches(&command.try_get_matches_from(flags).unwrap()).unwrap()
@@ -44,25 +50,21 @@ fn every_key_is_a_flag_and_flags_win() {
 
 #[test]
 fn the_example_config_is_valid() {
-    let config = Args::from_toml(include_str!("../../../examples/quorate.toml")).unwrap().check(2).unwrap();
+    let config = check(include_str!("../../../examples/quorate.toml")).unwrap();
     assert!(config.tls.is_some() && config.members.len() == 3 && config.listen.len() == 4);
 }
 
 #[test]
 fn outside_loopback_permissions_must_be_granted_explicitly() {
-    let permissions =
-        |text: &str| Permissions::clone(&Args::from_toml(text).unwrap().check(2).unwrap().permissions.current());
+    let permissions = |text: &str| Permissions::clone(&check(text).unwrap().permissions.current());
+    let by_token = |requires_cert| Permissions::ByToken { requires_cert };
     let no_permissions = Permissions::Granted { view: vec![], operate: vec![], read_all: vec![] };
-    let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
-    assert_eq!(permissions(""), Permissions::ByToken { requires_cert: false });
-    assert_eq!(permissions(tls), Permissions::ByToken { requires_cert: true });
-    assert_eq!(
-        permissions(&format!("{tls}tls-client-auth = 'optional'")),
-        Permissions::ByToken { requires_cert: false }
-    );
+    assert_eq!(permissions(""), by_token(false));
+    assert_eq!(permissions(TLS), by_token(true));
+    assert_eq!(permissions(&format!("{TLS}tls-client-auth = 'optional'")), by_token(false));
     assert_eq!(permissions("admin-viewers = []"), no_permissions, "an empty list also disables the default");
     assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
-    assert_eq!(permissions(&format!("{tls}admin = '[::]:1'")), no_permissions);
+    assert_eq!(permissions(&format!("{TLS}admin = '[::]:1'")), no_permissions);
     let flags = parse_flags(&["--admin-viewers", "CN=ann,O=acme", "--admin-viewers", "anybody"]);
     assert_eq!(flags.admin_viewers.unwrap(), ["CN=ann,O=acme", "anybody"], "a subject has commas");
 }
@@ -70,14 +72,13 @@ fn outside_loopback_permissions_must_be_granted_explicitly() {
 #[test]
 fn the_dashboard_is_writable_only_if_permissions_are_configured() {
     let can_write = |text: &str| {
-        let config = Args::from_toml(text).unwrap().check(2).unwrap();
+        let config = check(text).unwrap();
         config.permissions.current().allows_dashboard_writes(config.admin_write)
     };
     assert!(!can_write("") && can_write("admin-write = true"));
-    assert!(
-        can_write("admin-operators = ['anybody']") && !can_write("admin-operators = ['anybody']\nadmin-write = false")
-    );
-    assert!(can_write("tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'"));
+    assert!(can_write("admin-operators = ['anybody']"));
+    assert!(!can_write("admin-operators = ['anybody']\nadmin-write = false"));
+    assert!(can_write(TLS));
 }
 
 #[test]
@@ -106,28 +107,27 @@ fn invalid_settings_are_rejected_with_a_remedy() {
         ("hold-feature-level = 2", "hold-feature-level", "at least 3"),
         ("log = 'loud'", "log", "one of error"),
     ] {
-        let error = Args::from_toml(text).and_then(|args| args.check(2)).unwrap_err();
+        let error = check(text).unwrap_err();
         assert_eq!(error.key, key, "{text}");
         assert!(error.reason.contains(remedy), "{text}: {error}");
     }
     let public_ports = "native = '0.0.0.0:7411'\nadmin = '0.0.0.0:7470'\n";
-    let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
-    let check = |text: String| Args::from_toml(&text).unwrap().check(2).map(drop);
+    let check = |text: String| check(&text).map(drop);
     assert_eq!(check(format!("{public_ports}plaintext = true")), Ok(()));
     assert_eq!(check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{tls}")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{tls}tls-client-auth = 'optional'")).unwrap_err().key, "plaintext");
-    assert_eq!(check(format!("{public_ports}{tls}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
-    assert_eq!(check(format!("{public_ports}{tls}zk = 'off'")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{tls}zk-tls = '0.0.0.0:2281'")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{tls}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
-    assert_eq!(check(format!("{public_ports}{tls}consul-tls = '0.0.0.0:8501'")), Ok(()));
-    assert_eq!(check(format!("{tls}tls-client-auth = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{TLS}")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{TLS}tls-client-auth = 'optional'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{TLS}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{TLS}zk = 'off'")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{TLS}zk-tls = '0.0.0.0:2281'")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{TLS}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{TLS}consul-tls = '0.0.0.0:8501'")), Ok(()));
+    assert_eq!(check(format!("{TLS}tls-client-auth = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
 }
 
 #[test]
 fn key_limits_follow_the_configuration() {
-    let policy = |text: &str| Args::from_toml(text).unwrap().check(1).unwrap().doors.etcd.storage_policy;
+    let policy = |text: &str| check(text).unwrap().doors.etcd.storage_policy;
     let expected = |quota, retention| Some(StoragePolicy { quota, retention, member: 0 });
     assert_eq!(policy(""), None, "the cluster's setting applies");
     assert_eq!(policy("etcd-quota = '2G'"), expected(2 << 30, Retention::All));

@@ -32,7 +32,7 @@ fn socket() -> UdpSocket {
     socket
 }
 
-fn with_datagrams(runtime: Runtime) -> (Harness, SocketAddr) {
+fn start_with_udp_socket(runtime: Runtime) -> (Harness, SocketAddr) {
     let server_socket = socket();
     let address = server_socket.local_addr().unwrap();
     (start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket))), address)
@@ -41,14 +41,14 @@ fn with_datagrams(runtime: Runtime) -> (Harness, SocketAddr) {
 #[test]
 fn datagram_responses_return_to_their_sender() {
     for runtime in RUNTIMES {
-        let (harness, address) = with_datagrams(runtime);
+        let (harness, address) = start_with_udp_socket(runtime);
         let clients: Vec<UdpSocket> = (0..3).map(|_| socket()).collect();
         for round in 0..10u8 {
             // More datagrams than one system call can receive.
             for n in 0..50u8 {
-                clients.iter().zip(0..).for_each(|(client, client_id)| {
+                for (client, client_id) in clients.iter().zip(0..) {
                     assert_eq!(client.send_to(&[round, n, client_id], address).unwrap(), 3);
-                });
+                }
             }
             for (client, client_id) in clients.iter().zip(0..) {
                 let mut received: Vec<u8> = (0..50)
@@ -92,7 +92,7 @@ fn responses_use_the_destination_address_of_the_request() {
 #[test]
 fn an_outgoing_datagram_request_has_its_own_port() {
     for runtime in RUNTIMES {
-        let (harness, address) = with_datagrams(runtime);
+        let (harness, address) = start_with_udp_socket(runtime);
         let (client, target) = (socket(), socket());
         client.send_to(format!("ask {}", target.local_addr().unwrap()).as_bytes(), address).unwrap();
         let mut bytes = [0; 99];

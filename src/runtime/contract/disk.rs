@@ -1,11 +1,13 @@
 //! Contract tests for disk requests.
 
+use quorate_base::checksum::crc32c;
+
 use super::*;
 
 #[test]
 fn disk_requests_are_executed_and_failures_are_reported() {
     for runtime in RUNTIMES {
-        let temp_dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap();
+        let temp_dir = testkit::temp_dir();
         let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
         let (segment, missing) = (File::Segment(1), File::Snapshot(Index(9)));
         let (old, new) = (File::Snapshot(Index(2)), File::Snapshot(Index(3)));
@@ -41,16 +43,15 @@ fn disk_requests_are_executed_and_failures_are_reported() {
         let assert_logged = |text: &str| assert!(log.iter().any(|line| line.contains(text)), "no {text:?} in {log:#?}");
         assert_logged("created");
         assert_logged("creation of segment-00001 at offset 0 failed: it exists already");
-        assert_logged(&format!("read {} {:x}", 1 << 20, quorate_base::checksum::crc32c(&vec![0; 1 << 20])));
+        assert_logged(&format!("read {} {:x}", 1 << 20, crc32c(&vec![0; 1 << 20])));
         (1..=16).for_each(|token| assert_logged(&format!("written {token}")));
-        assert_logged(&format!("read {} {:x}", contents.len(), quorate_base::checksum::crc32c(&contents)));
+        assert_logged(&format!("read {} {:x}", contents.len(), crc32c(&contents)));
         assert_logged("read of segment-00001 at offset 1048576 failed: only 0 of 4096 bytes were transferred");
         assert_logged("read of snapshot-00000000000000000009 at offset 0 failed");
         assert_logged("write of snapshot-00000000000000000009 at offset 0 failed");
         assert_logged("removed");
         assert_logged("read of segment-00001 at offset 0 failed: No such file");
-        let page =
-            |block: &Block| format!("read 4096 {:x}", quorate_base::checksum::crc32c(&block.padded()[4096..8192]));
+        let page = |block: &Block| format!("read 4096 {:x}", crc32c(&block.padded()[4096..8192]));
         assert_logged(&page(&blocks[0]));
         assert_logged(&page(&blocks[1]));
         assert_logged(

@@ -1,4 +1,4 @@
-//! A full table of client connections.
+//! Contract tests for the eviction of clients from a full connection table.
 
 use super::*;
 

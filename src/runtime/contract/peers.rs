@@ -3,7 +3,7 @@
 use super::*;
 
 /// Starts a harness with a peer listener.
-fn with_peers(runtime: Runtime, stage: TestStage, clients_max: usize) -> (Harness, SocketAddr) {
+fn start_with_peer_listener(runtime: Runtime, stage: TestStage, clients_max: usize) -> (Harness, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let harness = start_harness(runtime, stage, |setup| {
@@ -20,7 +20,7 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
         let peer_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stage = TestStage { dial_on_peer_data: Some(peer_listener.local_addr().unwrap()), ..TestStage::default() };
         let log = stage.log.clone();
-        let (harness, peer_address) = with_peers(runtime, stage, 2);
+        let (harness, peer_address) = start_with_peer_listener(runtime, stage, 2);
         let clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
         connect_until_served(peer_address); // The byte that this sends triggers the dial.
         log.wait_for(1, "dialled");
@@ -34,7 +34,7 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
 #[test]
 fn a_peer_that_is_only_slow_keeps_its_link() {
     for runtime in RUNTIMES {
-        let (harness, peer_address) = with_peers(runtime, TestStage::default(), 2);
+        let (harness, peer_address) = start_with_peer_listener(runtime, TestStage::default(), 2);
         let bytes = random_bytes(5, 24 << 20);
         let mut stream = connect(peer_address);
         std::thread::scope(|s| {

@@ -1,13 +1,12 @@
 //! The directory key, with which a node authenticates to its peers. The file `key` holds its 32-byte random seed. Anyone who can
 //! read that file can impersonate the node.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 
 use quorate_pipeline::peer::DirKey;
 
-use super::{DataDir, DirError, TEMP_SUFFIX, ignore_disk_full};
+use super::{DataDir, DirError, TEMP_SUFFIX, ignore_disk_full, private_options};
 use crate::entropy::random_bytes;
 
 const KEY_FILE: &str = "key";
@@ -29,7 +28,7 @@ impl DataDir {
     pub fn generate_key(&self) -> Result<Option<DirKey>, DirError> {
         let (seed, temp_path) = (random_bytes(), self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}")));
         let write = || {
-            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+            let mut file = private_options().truncate(true).open(&temp_path)?;
             file.write_all(&seed)?;
             file.sync_all()?;
             fs::rename(&temp_path, self.path.join(KEY_FILE))?;

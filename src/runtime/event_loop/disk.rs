@@ -14,8 +14,9 @@ use quorate_pipeline::stage_group::StageGroup;
 
 use crate::dir::{DataDir, disk_fault};
 use crate::event_loop::{EventLoop, LocalEvent};
-use crate::file_worker::FileWorker;
+use crate::file_worker::{FileWorker, Job};
 use crate::kernel::{Completion, Request};
+use crate::waker::LoopWaker;
 
 /// The maximum size of a write that merges adjacent blocks.
 const MERGED_WRITE_MAX: usize = 1 << 20;
@@ -60,15 +61,10 @@ pub struct DiskState {
 }
 
 impl DiskState {
-    pub fn new(dir: Arc<DataDir>, file_worker: FileWorker) -> DiskState {
-        DiskState {
-            dir,
-            file_worker,
-            handles: Vec::new(),
-            ops: Vec::new(),
-            free_slots: Vec::new(),
-            queued_writes: Vec::new(),
-        }
+    pub fn new(dir: Arc<DataDir>, waker: Arc<LoopWaker>) -> io::Result<DiskState> {
+        let file_worker = FileWorker::start(dir.clone(), waker)?;
+        let (handles, ops, free_slots, queued_writes) = Default::default();
+        Ok(DiskState { dir, file_worker, handles, ops, free_slots, queued_writes })
     }
 
     fn handle(&mut self, file: File) -> io::Result<Arc<std::fs::File>> {
@@ -106,17 +102,17 @@ impl Disk for EventLoop {
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        self.files().file_worker.create(token, file, len);
+        self.files().file_worker.submit(Job::Create { token, file, len });
     }
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
-        self.files().file_worker.truncate(token, file, len);
+        self.files().file_worker.submit(Job::Truncate { token, file, len });
     }
 
     fn remove(&mut self, token: u64, file: File) {
         let files = self.files();
         files.handles.retain(|(name, _)| *name != file);
-        files.file_worker.remove(token, file);
+        files.file_worker.submit(Job::Remove { token, file });
     }
 }
 
@@ -131,11 +127,11 @@ impl EventLoop {
         let Some(files) = self.files.as_mut().filter(|files| !files.queued_writes.is_empty()) else { return };
         let mut queued_writes = std::mem::take(&mut files.queued_writes);
         queued_writes.sort_unstable_by_key(|write| (write.file, write.offset));
-        let mut rest = queued_writes.drain(..).peekable();
-        while let Some(QueuedWrite { token, file, offset, block }) = rest.next() {
+        let mut writes = queued_writes.drain(..).peekable();
+        while let Some(QueuedWrite { token, file, offset, block }) = writes.next() {
             let mut len = block.padded().len();
             let mut payload = Payload::Write(block);
-            while let Some(next) = rest.next_if(|next| {
+            while let Some(next) = writes.next_if(|next| {
                 next.file == file
                     && next.offset == offset + len as u64
                     && len + next.block.padded().len() <= MERGED_WRITE_MAX
@@ -156,7 +152,7 @@ impl EventLoop {
             self.counters.disk_write_bytes.add(len as u64);
             self.begin_op(token, file, offset, len, payload);
         }
-        drop(rest);
+        drop(writes);
         self.files().queued_writes = queued_writes; // Keeps the allocation.
     }
 
@@ -191,10 +187,8 @@ impl EventLoop {
                     let remaining = &bytes[transferred.min(bytes.len())..];
                     transferred -= bytes.len() - remaining.len();
                     if !remaining.is_empty() {
-                        iovecs.push(libc::iovec {
-                            iov_base: remaining.as_ptr().cast_mut().cast(),
-                            iov_len: remaining.len(),
-                        });
+                        let iov_base = remaining.as_ptr().cast_mut().cast();
+                        iovecs.push(libc::iovec { iov_base, iov_len: remaining.len() });
                     }
                 }
                 Request::WriteVectored { iovecs: iovecs.as_ptr(), count: iovecs.len(), offset }

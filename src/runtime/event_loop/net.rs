@@ -1,5 +1,6 @@
 //! The event loop's implementation of `Net`.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
@@ -10,13 +11,8 @@ use quorate_pipeline::stage_group::StageGroup;
 use crate::event_loop::sockets::{ConnClass, Phase};
 use crate::event_loop::{EventLoop, LocalEvent};
 use crate::kernel::{BufferPool, Completion, Request, RequestKind};
+use crate::socket::{ACCEPT_BACKOFF, LINGER};
 use crate::{clock, socket};
-
-/// The time limit for a closed connection to send its last bytes and to be closed by the peer.
-const LINGER: Nanos = Nanos(2_000_000_000);
-
-/// The delay before accepting again after a persistent error, such as too many open files.
-const ACCEPT_BACKOFF: Nanos = Nanos(100_000_000);
 
 /// The maximum size of a *short* send, which fits into the socket buffer immediately unless the receiver has stalled.
 const SHORT_SEND_MAX: usize = 16 << 10;
@@ -31,7 +27,9 @@ impl Net for EventLoop {
             return;
         }
         let is_short = buffer.len() <= SHORT_SEND_MAX;
-        (socket.out, socket.sent_bytes, socket.is_sending) = (buffer, 0, true);
+        socket.send_buffer = buffer;
+        socket.sent_bytes = 0;
+        socket.is_sending = true;
         self.start_send(slot, is_short);
     }
 
@@ -73,7 +71,8 @@ impl Net for EventLoop {
         if socket.close_reason.is_some() {
             return self.mark_dead(slot);
         }
-        (socket.phase, socket.is_paused) = (Phase::Closing, false);
+        socket.phase = Phase::Closing;
+        socket.is_paused = false;
         socket.paused_input = Vec::new();
         if socket.is_sending {
             self.has_closing_send = true;
@@ -92,13 +91,9 @@ impl Net for EventLoop {
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {
-        let slot = match socket::new_tcp(to) {
-            Ok(fd) => self.sockets.insert(fd, ConnClass::Peer, Phase::Dialling(token)),
-            Err(_) => None,
-        };
-        let Some(slot) = slot else {
-            self.local_events.push_back(LocalEvent::DialFailed(token));
-            return;
+        let fd = socket::new_tcp(to).ok();
+        let Some(slot) = fd.and_then(|fd| self.sockets.insert(fd, ConnClass::Peer, Phase::Dialling(token))) else {
+            return self.local_events.push_back(LocalEvent::DialFailed(token));
         };
         let socket = self.sockets.get_mut(slot);
         socket::set_nodelay(socket.borrow_fd());
@@ -121,9 +116,7 @@ impl Net for EventLoop {
 impl EventLoop {
     pub(super) fn start_accept(&mut self, listener: usize) {
         // SAFETY: listeners stay open for as long as the loop runs.
-        unsafe {
-            self.kernel.enqueue(self.listeners[listener].1.as_raw_fd(), listener as u32, Request::Accept);
-        }
+        unsafe { self.kernel.enqueue(self.listeners[listener].1.as_raw_fd(), listener as u32, Request::Accept) };
     }
 
     pub(super) fn await_datagrams(&mut self, socket: usize) {
@@ -236,7 +229,8 @@ impl EventLoop {
         let slot = completion.slot;
         let socket = self.sockets.get_mut(slot);
         if !completion.has_more {
-            (socket.is_receiving, socket.is_cancelling) = (false, false);
+            socket.is_receiving = false;
+            socket.is_cancelling = false;
             socket.pending_ops -= 1;
         }
         if let Some(id) = completion.buffer_id {
@@ -297,9 +291,9 @@ impl EventLoop {
     fn start_send(&mut self, slot: u32, is_short: bool) {
         let socket = self.sockets.get_mut(slot);
         socket.pending_ops += 1;
-        let rest = &socket.out[socket.sent_bytes..];
+        let rest = &socket.send_buffer[socket.sent_bytes..];
         let request = Request::Send { buf: rest.as_ptr(), len: rest.len(), is_short };
-        // SAFETY: `out` is neither changed nor dropped before the completion: `is_sending` guards it.
+        // SAFETY: `send_buffer` is neither changed nor dropped before the completion: `is_sending` guards it.
         unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
     }
 
@@ -314,13 +308,13 @@ impl EventLoop {
         }
         self.counters.bytes_out.add(completion.result as u64);
         socket.sent_bytes += completion.result as usize;
-        if socket.sent_bytes < socket.out.len() && socket.phase != Phase::Dead {
+        if socket.sent_bytes < socket.send_buffer.len() && socket.phase != Phase::Dead {
             return self.start_send(slot, false);
         }
         socket.is_sending = false;
         match socket.phase {
             Phase::Open => {
-                let mut buffer = std::mem::take(&mut socket.out);
+                let mut buffer = std::mem::take(&mut socket.send_buffer);
                 buffer.clear();
                 let conn = self.sockets.conn_id(slot);
                 stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self);
@@ -382,19 +376,13 @@ impl EventLoop {
     /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials, and retries failed listeners.
     pub(super) fn run_timers(&mut self, now: Nanos) {
         self.link_monitor.check(now, |conn| self.sockets.open_fd(conn));
-        while let Some(&(deadline, conn)) = self.lingering.front()
-            && deadline <= now
-        {
-            self.lingering.pop_front();
+        while let Some(conn) = pop_expired(&mut self.lingering, now) {
             let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && socket.phase == Phase::Closing {
                 self.mark_dead(conn.slot);
             }
         }
-        while let Some(&(deadline, conn)) = self.dialling.front()
-            && deadline <= now
-        {
-            self.dialling.pop_front();
+        while let Some(conn) = pop_expired(&mut self.dialling, now) {
             let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && matches!(socket.phase, Phase::Dialling(_)) {
                 self.kernel.cancel(RequestKind::Connect, conn.slot);
@@ -409,20 +397,17 @@ impl EventLoop {
     /// When `run_timers` must be called next.
     pub(super) fn next_deadline(&self) -> Nanos {
         let deadlines = [&self.lingering, &self.dialling].into_iter().filter_map(|queue| Some(queue.front()?.0));
-        self.accept_retries
-            .iter()
-            .map(|retry| retry.0)
-            .chain(deadlines)
-            .fold(self.link_monitor.next_check(), Nanos::min)
+        let retry_times = self.accept_retries.iter().map(|(retry_at, _)| *retry_at);
+        retry_times.chain(deadlines).fold(self.link_monitor.next_check(), Nanos::min)
     }
 }
 
-/// Maps an errno to a `CloseReason`. A reset or broken pipe counts as a close, because the remote kernel reports that the socket
-/// is gone.
-fn close_reason(code: i32) -> CloseReason {
-    match code {
-        libc::ECONNRESET | libc::EPIPE => CloseReason::Closed,
-        libc::ECONNREFUSED => CloseReason::Refused,
-        _ => CloseReason::Broken,
-    }
+/// Removes the first connection from `queue` if its deadline has passed.
+fn pop_expired(queue: &mut VecDeque<(Nanos, ConnId)>, now: Nanos) -> Option<ConnId> {
+    queue.front().filter(|(deadline, _)| *deadline <= now)?;
+    queue.pop_front().map(|(_, conn)| conn)
+}
+
+fn close_reason(errno: i32) -> CloseReason {
+    socket::close_reason(&std::io::Error::from_raw_os_error(errno))
 }

@@ -57,7 +57,7 @@ pub struct Socket {
     pub close_reason: Option<CloseReason>,
     pub is_sending: bool,
     /// The buffer being sent. Its first `sent_bytes` bytes have been written.
-    pub out: Vec<u8>,
+    pub send_buffer: Vec<u8>,
     pub sent_bytes: usize,
     /// The target address of a dial. It is stored here because the kernel reads it through a pointer.
     pub address: Option<Box<RawAddr>>,
@@ -113,7 +113,9 @@ impl SocketTable {
         });
         let socket = &mut self.slots[slot as usize];
         assert!(socket.phase == Phase::Free && socket.pending_ops == 0);
-        (socket.phase, socket.class, socket.fd) = (phase, class, Some(fd));
+        socket.phase = phase;
+        socket.class = class;
+        socket.fd = Some(fd);
         Some(slot)
     }
 
@@ -161,7 +163,7 @@ impl SocketTable {
         self.find(conn).map(|slot| self.slots[slot as usize].borrow_fd())
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (u32, &Socket)> {
-        (0..).zip(&self.slots)
+    pub fn iter(&self) -> impl Iterator<Item = &Socket> {
+        self.slots.iter()
     }
 }

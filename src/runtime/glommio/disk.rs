@@ -7,6 +7,7 @@ use quorate_base::{Block, BlockMut, PAGE};
 
 use super::Executor;
 use crate::dir::disk_fault;
+use crate::file_worker::Job;
 
 impl Disk for Executor {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
@@ -41,16 +42,22 @@ impl Disk for Executor {
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").create(token, file, len);
+        self.submit_file_job(Job::Create { token, file, len });
     }
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
-        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").truncate(token, file, len);
+        self.submit_file_job(Job::Truncate { token, file, len });
     }
 
     fn remove(&mut self, token: u64, file: File) {
         self.files.borrow_mut().remove(&file);
-        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").remove(token, file);
+        self.submit_file_job(Job::Remove { token, file });
+    }
+}
+
+impl Executor {
+    fn submit_file_job(&mut self, job: Job) {
+        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").submit(job);
     }
 }
 

@@ -38,7 +38,7 @@ struct PendingSend {
     len: usize,
     sent: usize,
     is_short: bool,
-    /// The socket's buffer is full.
+    /// Whether the send waits for space in the socket's buffer.
     is_blocked: bool,
 }
 
@@ -55,7 +55,7 @@ pub struct Epoll {
     jobs: Vec<Job>,
     workers: Option<DiskWorkers>,
     completions: Vec<Completion>,
-    /// `completions` contains something other than completions of short sends.
+    /// Whether `completions` contains anything other than completions of short sends.
     has_events: bool,
     /// Whether `epoll_pwait2` is available. Linux before 5.11 lacks it, and the seccomp filters of older container runtimes block
     /// it.
@@ -77,11 +77,8 @@ impl Epoll {
         let waker = unsafe { borrow_fd(setup.waker.fd()) };
         let data = EventData::new_u64(encode_tag(RequestKind::Wake, 0));
         epoll::add(&epoll, waker, data, EventFlags::IN | EventFlags::ET)?;
-        let workers = match setup.dir {
-            Some(_) => Some(DiskWorkers::start(setup.waker.clone())?),
-            None => None,
-        };
-        let poll = Epoll {
+        let workers = setup.dir.as_ref().map(|_| DiskWorkers::start(setup.waker.clone())).transpose()?;
+        let kernel = Epoll {
             epoll,
             events: Vec::with_capacity(setup.buffer_count.into()),
             sockets: Vec::new(),
@@ -94,7 +91,7 @@ impl Epoll {
             has_pwait2: true,
             counters: setup.counters.clone(),
         };
-        Ok((BufferPool::new(setup.buffer_count), Box::new(poll)))
+        Ok((BufferPool::new(setup.buffer_count), Box::new(kernel)))
     }
 
     fn socket(&mut self, slot: u32) -> &mut SocketState {
@@ -113,12 +110,10 @@ impl Epoll {
     /// Registers only the events that pending requests wait for. Otherwise epoll would report a closed connection repeatedly.
     fn update_interest(&mut self, slot: u32) {
         let socket = self.socket(slot);
+        let is_send_blocked = socket.pending_send.as_ref().is_some_and(|send| send.is_blocked);
         let mut new_interest = EventFlags::empty();
         new_interest.set(EventFlags::IN, socket.is_receiving);
-        new_interest.set(
-            EventFlags::OUT,
-            socket.is_connecting || socket.pending_send.as_ref().is_some_and(|pending| pending.is_blocked),
-        );
+        new_interest.set(EventFlags::OUT, socket.is_connecting || is_send_blocked);
         let old_interest = std::mem::replace(&mut socket.interest, new_interest);
         if new_interest == old_interest {
             return;
@@ -141,19 +136,15 @@ impl Epoll {
     }
 
     fn fail_pending(&mut self, slot: u32, result: i32) {
-        let socket = self.socket(slot);
-        let (is_receiving, is_connecting) =
-            (std::mem::take(&mut socket.is_receiving), std::mem::take(&mut socket.is_connecting));
-        let is_sending = socket.pending_send.take_if(|send| send.is_blocked).is_some();
-        let requests = [
-            (is_receiving, RequestKind::Receive),
-            (is_connecting, RequestKind::Connect),
-            (is_sending, RequestKind::Send),
-        ];
-        requests
-            .iter()
-            .filter(|(was_pending, _)| *was_pending)
-            .for_each(|(_, kind)| self.complete(*kind, slot, result));
+        if std::mem::take(&mut self.socket(slot).is_receiving) {
+            self.complete(RequestKind::Receive, slot, result);
+        }
+        if std::mem::take(&mut self.socket(slot).is_connecting) {
+            self.complete(RequestKind::Connect, slot, result);
+        }
+        if self.socket(slot).pending_send.take_if(|send| send.is_blocked).is_some() {
+            self.complete(RequestKind::Send, slot, result);
+        }
     }
 
     fn try_send(&mut self, slot: u32) {
@@ -161,14 +152,9 @@ impl Epoll {
         let Some(pending_send) = &mut socket.pending_send else { return };
         let was_blocked = pending_send.is_blocked;
         let result = loop {
+            let PendingSend { buf, len, sent, .. } = *pending_send;
             // SAFETY: the descriptor and the buffer stay valid until the send completes.
-            let (fd, rest) = unsafe {
-                let rest = slice::from_raw_parts(
-                    pending_send.buf.add(pending_send.sent),
-                    pending_send.len - pending_send.sent,
-                );
-                (borrow_fd(socket.fd), rest)
-            };
+            let (fd, rest) = unsafe { (borrow_fd(socket.fd), slice::from_raw_parts(buf.add(sent), len - sent)) };
             match send(fd, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
                 Ok(sent) if sent == rest.len() => break pending_send.len as i32,
                 Ok(sent) => pending_send.sent += sent,
@@ -225,7 +211,7 @@ impl Epoll {
                     let (kind, result) = (RequestKind::Accept, accepted.into_raw_fd());
                     self.completions.push(Completion { kind, slot: listener, result, has_more: true, buffer_id: None });
                 }
-                Err(Errno::AGAIN) => return, // No connection is left, or another loop has taken it.
+                Err(Errno::AGAIN) => return, // The backlog is empty, possibly because another loop has accepted the connection.
                 Err(error) => {
                     let _ = epoll::delete(&self.epoll, fd);
                     return self.complete(RequestKind::Accept, listener, -error.raw_os_error());
@@ -255,16 +241,9 @@ impl Epoll {
     fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
         let millis = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
-        let spare_capacity = self.events.spare_capacity_mut();
-        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `spare_capacity.len()` entries.
-        let count = unsafe {
-            libc::epoll_wait(
-                self.epoll.as_raw_fd(),
-                spare_capacity.as_mut_ptr().cast(),
-                spare_capacity.len() as i32,
-                millis,
-            )
-        };
+        let (fd, free) = (self.epoll.as_raw_fd(), self.events.spare_capacity_mut());
+        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `free.len()` entries.
+        let count = unsafe { libc::epoll_wait(fd, free.as_mut_ptr().cast(), free.len() as i32, millis) };
         let last_error = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
         let count = usize::try_from(count).map_err(last_error)?;
         // SAFETY: the kernel has initialised `count` more entries.
@@ -301,7 +280,8 @@ impl Kernel for Epoll {
             }
             Request::Receive => {
                 let socket = self.socket(slot);
-                (socket.fd, socket.is_receiving) = (fd, true);
+                socket.fd = fd;
+                socket.is_receiving = true;
                 self.update_interest(slot);
             }
             Request::Send { buf, len, is_short } => {
@@ -317,7 +297,8 @@ impl Kernel for Epoll {
                     return self.complete(RequestKind::Connect, slot, -error.raw_os_error().unwrap_or(libc::EIO));
                 }
                 let socket = self.socket(slot);
-                (socket.fd, socket.is_connecting) = (fd, true);
+                socket.fd = fd;
+                socket.is_connecting = true;
                 self.update_interest(slot);
             }
             Request::Read { .. } | Request::Write { .. } | Request::WriteVectored { .. } => {
@@ -383,11 +364,8 @@ impl Kernel for Epoll {
                     if flags != EventFlags::IN && std::mem::take(&mut socket.is_connecting) {
                         // SAFETY: the descriptor stays open while a connect is in flight.
                         let result = sockopt::socket_error(unsafe { borrow_fd(socket.fd) }).and_then(|result| result);
-                        self.complete(
-                            RequestKind::Connect,
-                            slot,
-                            result.map_or_else(|error| -error.raw_os_error(), |()| 0),
-                        );
+                        let result = result.map_or_else(|error| -error.raw_os_error(), |()| 0);
+                        self.complete(RequestKind::Connect, slot, result);
                         self.update_interest(slot);
                         continue;
                     }

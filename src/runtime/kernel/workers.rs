@@ -31,7 +31,7 @@ unsafe impl Send for Job {}
 struct Queue {
     jobs: VecDeque<Job>,
     idle_workers: usize,
-    closed: bool,
+    is_closed: bool,
 }
 
 struct Shared {
@@ -48,12 +48,8 @@ pub struct DiskWorkers {
 
 impl DiskWorkers {
     pub fn start(waker: Arc<LoopWaker>) -> io::Result<DiskWorkers> {
-        let shared = Arc::new(Shared {
-            queue: Mutex::default(),
-            job_ready: Condvar::new(),
-            completions: Mutex::default(),
-            waker,
-        });
+        let (queue, job_ready, completions) = Default::default();
+        let shared = Arc::new(Shared { queue, job_ready, completions, waker });
         let mut workers = DiskWorkers { shared, threads: Vec::new() };
         for _ in 0..WORKER_COUNT {
             let shared = workers.shared.clone();
@@ -80,7 +76,7 @@ impl DiskWorkers {
 /// Waits for all submitted jobs, so that no thread accesses their memory afterwards.
 impl Drop for DiskWorkers {
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        self.shared.lock().is_closed = true;
         self.shared.job_ready.notify_all();
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
@@ -100,7 +96,7 @@ impl Shared {
                 self.completions.lock().expect("the mutex is not poisoned").push(completion);
                 self.waker.wake();
                 queue = self.lock();
-            } else if queue.closed {
+            } else if queue.is_closed {
                 return;
             } else {
                 queue.idle_workers += 1;
@@ -129,9 +125,7 @@ impl Job {
         let result = loop {
             match attempt() {
                 Err(Errno::INTR) => {}
-                result => {
-                    break result.map_or_else(|error| -error.raw_os_error(), |transferred| transferred as i32);
-                }
+                result => break result.map_or_else(|error| -error.raw_os_error(), |bytes| bytes as i32),
             }
         };
         Completion { kind: RequestKind::Disk, slot: self.slot, result, has_more: false, buffer_id: None }

@@ -19,8 +19,8 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_replica::Replica;
 
+use super::Storage;
 use super::security::Security;
-use super::{Storage, journal_error};
 use crate::admin::token::Token;
 use crate::admin::{self, MetricsSource};
 use crate::config::{Config, Runtime};
@@ -28,7 +28,8 @@ use crate::entropy::{random, random_bytes};
 use crate::exit::LoopError;
 use crate::mover::PreparedMover;
 use crate::resolver::Resolver;
-use crate::start::{self, Listeners, StartError};
+use crate::start::{self, Listeners};
+use crate::start_error::{StartError, journal_error};
 use crate::threads::{self, LoopThreads};
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
@@ -105,6 +106,8 @@ impl<'a> Node<'a> {
         self.core.peers.set_mailbox(peer_mailbox);
         let Security { tls, peer_secrets, reload_errors } = &self.security;
         let order_waker = self.waker(Endpoint::Stage(Stage::Order));
+        let peer_client =
+            admin::PeerClient { keys: tls.clone(), secrets: peer_secrets.clone(), key: self.dir_key.clone() };
         let latencies = self.edges.iter().flat_map(Edge::latencies).collect();
         admin::Backend {
             node_client: admin::NodeClient::new(channels.requests, channels.responses, order_waker),
@@ -119,11 +122,7 @@ impl<'a> Node<'a> {
             dashboard_writes: self.config.admin_write,
             admin_address: self.config.admin,
             trackers: RefCell::new(metric_sources::latency_trackers(latencies, &self.core.order)),
-            peer_client: admin::PeerClient {
-                keys: tls.clone(),
-                secrets: peer_secrets.clone(),
-                key: self.dir_key.clone(),
-            },
+            peer_client,
             mailbox: RefCell::new(Some(mailbox)),
             connections: admin::ConnectionLister::new(self.edges.iter().map(Edge::admin_handle).collect()),
             mover: self.mover.as_ref().map(|mover| mover.mailbox.clone()),
@@ -134,7 +133,8 @@ impl<'a> Node<'a> {
     }
 
     fn metrics_sources(&self, channel_metrics: MetricsSource) -> Vec<MetricsSource> {
-        let mut sources = vec![metric_sources::process_metrics(), metric_sources::memory_metrics(self.account.clone())];
+        let process_metrics: MetricsSource = Box::new(metric_sources::write_process_metrics);
+        let mut sources = vec![process_metrics, metric_sources::memory_metrics(self.account.clone())];
         sources.extend(self.edges.iter().enumerate().map(|(index, edge)| metric_sources::edge_metrics(index, edge)));
         sources.push(metric_sources::order_metrics(&self.core.order));
         sources.push(metric_sources::peer_metrics(&self.core.peers));
@@ -154,12 +154,12 @@ impl<'a> Node<'a> {
         let setups = (0..loops.len()).map(|index| self.loop_setup(index, runtime, &listeners));
         let setups = setups.collect::<io::Result<Vec<_>>>()?;
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
-        let mut prepared: Vec<_> = loops.iter().zip(setups).zip(stage_groups).collect();
+        let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).collect();
         // Loops stop in the order in which they were started. The loop with the order stage must stop first, because it needs the
         // other loops to transfer leadership.
-        prepared.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
+        start_order.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
         let mut threads = LoopThreads::new(runtime);
-        for ((spec, setup), stages) in prepared {
+        for ((spec, setup), stages) in start_order {
             let tls = self.security.tls.clone();
             let counters = setup.counters.clone();
             let handshake_budget = self.account.handshake_budget.clone();

@@ -7,7 +7,8 @@ use quorate_pipeline::peer::Secrets;
 use crate::config::Config;
 use crate::key_ring::KeyRing;
 use crate::reload::{self, ReloadErrors, Reloader};
-use crate::start::{self, StartError};
+use crate::start;
+use crate::start_error::StartError;
 
 pub struct Security {
     /// `None` if TLS is disabled.

@@ -70,7 +70,7 @@ struct Agent {
     change_lock: Mutex<()>,
     sync_tasks: sync::SyncTasks,
     is_leaving: AtomicBool,
-    /// Another host has registered this node name, so this agent must not modify that catalog node.
+    /// Whether another host has registered this node name. If so, this agent must not modify that node in the catalog.
     is_name_taken: AtomicBool,
     /// Held during a heartbeat, so that a heartbeat cannot re-register the node after the agent has left.
     heartbeat_lock: Mutex<()>,
@@ -88,14 +88,14 @@ fn spawn(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs `work` on a new thread, or drops it if `THREADS_MAX` threads are running. The reference count of `running` counts the
+/// Runs `work` on a new thread, or drops it if `THREADS_MAX` threads are running. The reference count of `thread_count` counts the
 /// threads.
-fn spawn_limited(running: &Arc<()>, work: impl FnOnce() + Send + 'static) {
-    if Arc::strong_count(running) <= THREADS_MAX {
-        let running = running.clone();
+fn spawn_limited(thread_count: &Arc<()>, work: impl FnOnce() + Send + 'static) {
+    if Arc::strong_count(thread_count) <= THREADS_MAX {
+        let thread_count = thread_count.clone();
         spawn(move || {
             work();
-            drop(running);
+            drop(thread_count);
         });
     }
 }
@@ -119,9 +119,7 @@ fn load_node_id(data_dir: &Path) -> Result<String> {
     if let Some(id) = std::fs::read_to_string(&path).ok().filter(|id| !id.trim().is_empty()) {
         return Ok(id.trim().into());
     }
-    let id = quorate_realms::catalog::format_uuid(
-        &(u128::from(runtime::random()) << 64 | u128::from(runtime::random())).to_be_bytes(),
-    );
+    let id = quorate_realms::catalog::format_uuid(&runtime::random_bytes::<16>());
     write_atomically(&path, id.as_bytes()).map(|()| id)
 }
 
@@ -198,14 +196,14 @@ impl Agent {
     }
 
     fn accept(self: &Arc<Agent>, listener: &TcpListener, serve: fn(&Agent, &Connection) -> std::io::Result<()>) {
-        let running = Arc::default();
+        let thread_count = Arc::default();
         let connections = Connections::new(CONNECTIONS_MAX, BUFFERED_BYTES_MAX);
         for stream in listener.incoming() {
             let agent = self.clone();
             match stream {
                 Ok(stream) => {
                     let connection = connections.add(stream);
-                    spawn_limited(&running, move || drop(serve(&agent, &connection)));
+                    spawn_limited(&thread_count, move || drop(serve(&agent, &connection)));
                 }
                 Err(error) => {
                     tracing::warn!("cannot accept a connection: {error}");
@@ -238,7 +236,7 @@ impl Agent {
         write_atomically(&self.config.data_dir.join(REGISTRY_FILE), &bytes)
     }
 
-    /// Returns the token for the agent's own requests, which is the agent token or else the default token.
+    /// Returns the token for the agent's own requests: the agent token if there is one, and otherwise the default token.
     fn internal_token(&self) -> String {
         Some(self.agent_token.get()).filter(|token| !token.is_empty()).unwrap_or_else(|| self.default_token.get())
     }

@@ -23,7 +23,7 @@ pub struct Key {
     pub path: &'static str,
     /// The name of the command-line flag. Empty if there is none.
     pub flag: &'static str,
-    /// The flag's value may be left out.
+    /// Whether the flag may be given without a value.
     pub is_switch: bool,
     /// The value with the same effect as leaving out the key.
     pub default: &'static str,

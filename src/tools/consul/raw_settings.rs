@@ -24,7 +24,6 @@ pub struct RawSettings {
 
 pub fn read(args: &[String]) -> Result<RawSettings> {
     let (mut raw, mut flags, mut args) = (RawSettings::default(), Vec::new(), args.iter());
-
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
             bail!("{arg:?} is not a flag; `quorate consul agent -help` lists them");
@@ -46,7 +45,7 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
         match key {
             Some(key) => flags.push((key, Value::from(value))),
             None if name == "config-format" => {}
-            None => raw.read_files(&config_files(Path::new(&value))?)?,
+            None => config_files(Path::new(&value))?.iter().try_for_each(|file| raw.read_file(file))?,
         }
     }
     raw.values.extend(flags);
@@ -67,12 +66,10 @@ fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
 }
 
 impl RawSettings {
-    fn read_files(&mut self, files: &[PathBuf]) -> Result<()> {
-        for file in files {
-            let context = || format!("cannot read {}", file.display());
-            let text = std::fs::read_to_string(file).with_context(context)?;
-            self.add(&hcl::parse(&text).with_context(context)?, "");
-        }
+    fn read_file(&mut self, file: &Path) -> Result<()> {
+        let context = || format!("cannot read {}", file.display());
+        let text = std::fs::read_to_string(file).with_context(context)?;
+        self.add(&hcl::parse(&text).with_context(context)?, "");
         Ok(())
     }
 
@@ -105,9 +102,7 @@ impl RawSettings {
             let is_default = text == key.default || text == "-1";
             match key.effect {
                 Effect::Set(setter) => setter(settings, &value).with_context(|| name.to_string())?,
-                Effect::Unsupported(hint) if !is_default => {
-                    warnings.push(format!("{name} has no effect: {hint}"));
-                }
+                Effect::Unsupported(hint) if !is_default => warnings.push(format!("{name} has no effect: {hint}")),
                 Effect::Rejected(hint) if !is_default => bail!("{name} is not supported: {hint}"),
                 _ => {}
             }

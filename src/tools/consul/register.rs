@@ -93,7 +93,7 @@ fn replace(server: &Server, old: &[Definition], mut new: Vec<Definition>) -> Vec
 
 /// Sends the request, retrying until the server has a leader. Returns whether the request succeeded.
 fn send(server: &Server, path: &str, definition: &Definition, action: &str) -> bool {
-    loop {
+    let error = loop {
         match put(server, path, definition) {
             Ok((200, _)) => {
                 tracing::info!("{} is {action}", definition.id());
@@ -102,17 +102,13 @@ fn send(server: &Server, path: &str, definition: &Definition, action: &str) -> b
             // The server has no leader yet, or does not listen yet.
             Ok((500, body)) if body.contains("No cluster leader") => {}
             Err(error) if error.kind() != io::ErrorKind::InvalidInput => {}
-            Err(error) => {
-                tracing::error!("{} is not {action}: {error}", definition.id());
-                return false;
-            }
-            Ok((status, body)) => {
-                tracing::error!("{} is not {action}: {status}: {body}", definition.id());
-                return false;
-            }
+            Err(error) => break error.to_string(),
+            Ok((status, body)) => break format!("{status}: {body}"),
         }
         std::thread::sleep(RETRY_DELAY);
-    }
+    };
+    tracing::error!("{} is not {action}: {error}", definition.id());
+    false
 }
 
 fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {

@@ -17,7 +17,8 @@ use super::register::{Definition, Endpoint};
 use super::tls::TlsSettings;
 use super::values::append_list;
 
-/// The values of Consul's settings, before validation. Omitted settings keep their defaults.
+/// The values of Consul's settings, before validation. Start from `Settings::new`, which has Consul's defaults.
+#[derive(Default)]
 pub struct Settings {
     pub is_server: bool,
     pub is_dev: bool,
@@ -70,53 +71,6 @@ pub struct Settings {
     pub extra_config: Option<PathBuf>,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            is_server: false,
-            is_dev: false,
-            data_dir: String::new(),
-            name: String::new(),
-            client_addr: "127.0.0.1".into(),
-            bind_addr: String::new(),
-            advertise_addr: String::new(),
-            http_port: 8500,
-            https_port: -1,
-            dns_port: 8600,
-            http_addr: String::new(),
-            https_addr: String::new(),
-            dns_addr: String::new(),
-            recursors: Vec::new(),
-            tls: TlsSettings::default(),
-            bootstrap_expect: 0,
-            raw_log_level: "info".into(),
-            conns_per_address: -1,
-            allows_scripts: false,
-            has_acl: false,
-            default_policy: "allow".into(),
-            management_token: String::new(),
-            default_token: String::new(),
-            agent_token: String::new(),
-            datacenter: datacenters::DEFAULT_NAME.into(),
-            datacenters: Vec::new(),
-            id: None,
-            meta: Map::new(),
-            join: Vec::new(),
-            allows_local_scripts: false,
-            leaves_on_terminate: true,
-            skip_leave_on_interrupt: false,
-            only_passing: false,
-            enable_truncate: false,
-            node_ttl: None,
-            service_ttls: Vec::new(),
-            definitions: Vec::new(),
-            members: Vec::new(),
-            peer_secret_file: String::new(),
-            extra_config: None,
-        }
-    }
-}
-
 fn parse_seconds(value: &Value) -> Result<u32> {
     let duration =
         parse_duration(value.as_str().context("is not a duration, such as 10s")?).map_err(|error| anyhow!(error))?;
@@ -124,6 +78,21 @@ fn parse_seconds(value: &Value) -> Result<u32> {
 }
 
 impl Settings {
+    pub fn new() -> Settings {
+        Settings {
+            client_addr: "127.0.0.1".into(),
+            http_port: 8500,
+            https_port: -1,
+            dns_port: 8600,
+            raw_log_level: "info".into(),
+            conns_per_address: -1,
+            default_policy: "allow".into(),
+            datacenter: datacenters::DEFAULT_NAME.into(),
+            leaves_on_terminate: true,
+            ..Settings::default()
+        }
+    }
+
     pub fn set_node_ttl(&mut self, value: &Value) -> Result<()> {
         self.node_ttl = Some(parse_seconds(value)?);
         Ok(())
@@ -226,7 +195,7 @@ pub struct StartupPlan {
     /// The endpoint of the plaintext HTTP API, through which `definitions` are registered.
     pub endpoint: Option<Endpoint>,
     pub definitions: Vec<Definition>,
-    /// The data directory is removed when the process ends.
+    /// Whether the data directory is removed when the process ends.
     pub is_ephemeral: bool,
     pub warnings: Vec<String>,
 }
@@ -307,7 +276,6 @@ impl Settings {
             args.tls_client_auth =
                 Some(if self.tls.verifies_clients() { ClientAuth::Required } else { ClientAuth::Optional });
         }
-        let consul = &mut args.doors.consul;
         if self.has_acl {
             consul.consul_acl = Some(match &*self.default_policy {
                 "allow" => AclMode::Allow,
@@ -347,23 +315,16 @@ impl Settings {
         });
         // Services come first, since a check may refer to one.
         self.definitions.sort_by_key(|definition| !definition.path.contains("service"));
-        let public_http = http.address().filter(|address| !address.ip().is_loopback() && !self.has_acl);
-        let public_https =
-            https.filter(|address| !address.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
-        let public_address = public_http.or(public_https);
-        warnings.extend(
-            public_address.map(|address| format!("any client that reaches {address} can read and change everything")),
-        );
+        let public_http = http.address().filter(|address| !address.ip().is_loopback());
+        let public_https = https.filter(|address| !address.ip().is_loopback() && !self.tls.verifies_clients());
+        if let Some(address) = public_http.or(public_https).filter(|_| !self.has_acl) {
+            warnings.push(format!("any client that reaches {address} can read and change everything"));
+        }
         if self.has_acl {
             config.doors.consul.secrets.management = self.management_token;
         }
-        Ok(StartupPlan {
-            config,
-            endpoint: socket.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp)),
-            definitions: self.definitions,
-            is_ephemeral,
-            warnings,
-        })
+        let endpoint = socket.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp));
+        Ok(StartupPlan { config, endpoint, definitions: self.definitions, is_ephemeral, warnings })
     }
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use quorate_tls::TlsOptions;
 use serde_json::Value;
 
-use super::values::{set_bool, set_string};
+use super::values::parse_bool;
 
 /// The TLS settings for one port, or the defaults for all ports. An omitted setting is empty or `None`.
 #[derive(Default)]
@@ -28,17 +28,14 @@ pub struct TlsSettings {
 
 impl TlsSection {
     pub fn set_verify_incoming(&mut self, value: &Value) -> Result<()> {
-        let mut verify_incoming = false;
-        set_bool(value, &mut verify_incoming)?;
-        self.verify_incoming = Some(verify_incoming);
+        self.verify_incoming = Some(parse_bool(value)?);
         Ok(())
     }
 
     /// Sets the minimum TLS version. A minimum below 1.2 is treated as 1.2.
     pub fn set_min_version(&mut self, value: &Value) -> Result<()> {
-        let mut version = String::new();
-        set_string(value, &mut version)?;
-        self.tls13_only = Some(match &*version {
+        let version = value.as_str().context("is not a string")?;
+        self.tls13_only = Some(match version {
             "TLSv1_3" | "tls13" => true,
             "TLS_AUTO" | "TLSv1_0" | "TLSv1_1" | "TLSv1_2" | "tls10" | "tls11" | "tls12" | "" => false,
             _ => bail!("{version:?} is not a TLS version, such as TLSv1_3"),
@@ -49,9 +46,7 @@ impl TlsSection {
 
 impl TlsSettings {
     pub fn require_server_tls(&mut self, name: &'static str, value: &Value) -> Result<()> {
-        let mut is_on = false;
-        set_bool(value, &mut is_on)?;
-        self.server_tls_setting = self.server_tls_setting.or(is_on.then_some(name));
+        self.server_tls_setting = self.server_tls_setting.or(parse_bool(value)?.then_some(name));
         Ok(())
     }
 

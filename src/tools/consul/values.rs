@@ -8,10 +8,12 @@ pub fn set_string(value: &Value, target: &mut String) -> Result<()> {
     Ok(())
 }
 
+pub fn parse_bool(value: &Value) -> Result<bool> {
+    value.as_bool().or_else(|| value.as_str()?.parse().ok()).context("is neither true nor false")
+}
+
 pub fn set_bool(value: &Value, target: &mut bool) -> Result<()> {
-    let raw = value.as_bool().or_else(|| value.as_str()?.parse().ok());
-    *target = raw.context("is neither true nor false")?;
-    Ok(())
+    parse_bool(value).map(|parsed| *target = parsed)
 }
 
 pub fn set_number(value: &Value, target: &mut i64) -> Result<()> {

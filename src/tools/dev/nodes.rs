@@ -1,11 +1,11 @@
 //! The nodes of a local cluster: their configurations and their processes.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -13,10 +13,11 @@ use quorate_doors as doors;
 use quorate_runtime as runtime;
 use quorate_runtime::admin::token;
 use quorate_runtime::config;
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::tools::config_file;
-use crate::tools::dev::path_error;
-use crate::tools::private_file;
+use crate::tools::config_file::{self, ConfigArgs};
+use crate::tools::dev::{Args, path_error};
+use crate::tools::{doctor, private_file};
 
 /// Returns the name of each listener, with the port number that the first node uses.
 fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
@@ -28,10 +29,6 @@ fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
 /// door.
 const NODES_MAX: u8 = 9;
 
-pub struct Cluster {
-    pub nodes: Vec<NodeSpec>,
-}
-
 #[derive(Clone)]
 pub struct NodeSpec {
     pub id: u8,
@@ -41,181 +38,153 @@ pub struct NodeSpec {
     /// The cores reserved for this node. If empty, the node shares all cores with the others.
     cores: Vec<usize>,
     /// The number of cores for which the node starts threads, regardless of the available cores.
-    pub core_count: Option<usize>,
-    connections: Option<usize>,
+    core_count: Option<usize>,
+    max_connections: Option<usize>,
     /// The node's disk limit, an equal share of the cluster's total.
-    disk: u64,
+    disk_bytes: u64,
     /// The node's memory budget, unless its configuration sets one.
-    pub memory: u64,
+    memory_bytes: u64,
 }
 
 impl NodeSpec {
     pub fn admin_address(&self) -> SocketAddr {
-        let port = self.ports.iter().find(|(door, _)| *door == "admin").expect("every node has an admin port").1;
-        SocketAddr::from(([127, 0, 0, 1], port))
+        SocketAddr::from(([127, 0, 0, 1], self.port("admin").expect("every node has an admin port")))
     }
-}
 
-impl Cluster {
-    /// Loads the cluster in `dir`, or bootstraps a new one.
-    pub fn prepare(
-        dir: &Path,
-        requested: Option<u8>,
-        offset: Option<u16>,
-        connections: Option<usize>,
-        disk: Option<u64>,
-    ) -> Result<Cluster> {
-        let config = |id: u8| dir.join(format!("node-{id}.toml"));
-        let existing = (1..=NODES_MAX).take_while(|id| config(*id).exists()).count() as u8;
-        // Without configuration files, `bootstrap` runs and deletes any data left by an interrupted attempt. A log file proves
-        // that nodes have run here, so their data must not be deleted.
-        if existing == 0
-            && let Some(log) = (1..=NODES_MAX).map(|id| dir.join(format!("node-{id}.log"))).find(|log| log.exists())
-        {
-            bail!(
-                "{} is missing, but {} shows that nodes have run here; put it back, or pass another --data",
-                config(1).display(),
-                log.display()
-            );
-        }
-        let count = match (existing, requested) {
-            (0, requested) => requested.unwrap_or(1),
-            (existing, Some(requested)) if requested != existing => {
+    fn port(&self, name: &str) -> Option<u16> {
+        self.ports.iter().find(|(door, _)| *door == name).map(|(_, port)| *port)
+    }
+
+    fn load_config(&self) -> Result<config::Config> {
+        ConfigArgs { config: Some(self.config.clone()), ..ConfigArgs::default() }.load()
+    }
+
+    /// Reads the ports from the node's configuration. An existing cluster must keep its ports, because its log records the
+    /// members' addresses. With `must_match`, a port that differs from the requested one is an error.
+    fn load_ports(&mut self, dir: &Path, must_match: bool) -> Result<()> {
+        let config = self.load_config()?;
+        let address_of = |name: &str| {
+            let listener = config.listen.iter().find(|(listener, _)| runtime::door_name(*listener) == name);
+            if name == "admin" { config.admin } else { listener.map(|(_, address)| *address) }
+        };
+        // A cluster created by an older release may have fewer doors.
+        self.ports.retain(|(door, _)| ["admin", "peer"].contains(door) || address_of(door).is_some());
+        for (door, port) in &mut self.ports {
+            let actual = address_of(door).with_context(|| format!("{}: no {door} port", self.config.display()))?.port();
+            if must_match && actual != *port {
                 bail!(
-                    "{} holds a cluster of {existing}; pass --nodes {existing}, or another --data for one of {requested}",
+                    "{} holds a cluster whose {door} port is {actual}; leave out --port-offset, or pass another --data",
                     dir.display()
                 );
             }
-            (existing, _) => existing,
-        };
-        if !(1..=NODES_MAX).contains(&count) {
-            bail!("--nodes {count}: from 1 to {NODES_MAX}");
+            *port = actual;
         }
-        let disk = match disk {
-            Some(disk) => disk / u64::from(count),
-            None => runtime::disk_space::space_per_node(dir, count.into()).map_err(|e| path_error(dir, e))?,
-        };
-        let port_offset = offset.unwrap_or(0);
-        let online_cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let cores_per_node = if count > 1 { online_cores / usize::from(count) } else { 0 };
-        let spec = |id: u8| {
-            let port = |(door, base): (&'static str, u16)| {
-                let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
-                port.map(|port| (door, port))
-                    .with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
-            };
-            let doors = listeners().filter(|(door, _)| count > 1 || *door != "peer");
-            let first_core = usize::from(id - 1) * cores_per_node;
-            anyhow::Ok(NodeSpec {
-                id,
-                ports: doors.map(port).collect::<Result<_, _>>()?,
-                config: config(id),
-                log: dir.join(format!("node-{id}.log")),
-                cores: (first_core..first_core + cores_per_node).collect(),
-                core_count: None,
-                connections,
-                disk,
-                memory: (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN),
-            })
-        };
-        let mut cluster = Cluster { nodes: (1..=count).map(spec).collect::<Result<_, _>>()? };
-        if existing == 0 {
-            cluster.bootstrap(dir)?
-        } else {
-            cluster.load_ports(dir, offset)?
-        }
-        Ok(cluster)
+        Ok(())
     }
+}
 
-    /// Formats a startup error. `DiskTooSmall` reports the space for one node, so it is scaled to match `--disk`, which covers
-    /// all nodes.
-    fn describe_error(&self, error: runtime::StartError) -> anyhow::Error {
-        match (error, self.nodes.len() as u64) {
-            (runtime::StartError::DiskTooSmall { available_mib, required_mib, .. }, count @ 2..) => anyhow!(
-                "each of the {count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
-                 on a file system with that much free space",
-                required_mib * count
-            ),
-            (error, _) => error.into(),
-        }
+/// Loads the cluster in `dir`, or bootstraps a new one.
+pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
+    let config_path = |id: u8| dir.join(format!("node-{id}.toml"));
+    let log_path = |id: u8| dir.join(format!("node-{id}.log"));
+    let existing_count = (1..=NODES_MAX).take_while(|id| config_path(*id).exists()).count() as u8;
+    // Without configuration files, `bootstrap` runs and deletes any data left by an interrupted attempt. A log file proves that
+    // nodes have run here, so their data must not be deleted.
+    if existing_count == 0
+        && let Some(log) = (1..=NODES_MAX).map(log_path).find(|log| log.exists())
+    {
+        let [config, log] = [config_path(1), log].map(|path| path.display().to_string());
+        bail!("{config} is missing, but {log} shows that nodes have run here; put it back, or pass another --data");
     }
+    let count = args.nodes.unwrap_or(existing_count.max(1));
+    if existing_count != 0 && count != existing_count {
+        bail!(
+            "{} holds a cluster of {existing_count}; pass --nodes {existing_count}, or another --data for one of {count}",
+            dir.display()
+        );
+    }
+    if !(1..=NODES_MAX).contains(&count) {
+        bail!("--nodes {count}: from 1 to {NODES_MAX}");
+    }
+    let disk_bytes = match args.disk {
+        Some(size) => size.0 / u64::from(count),
+        None => runtime::disk_space::space_per_node(dir, count.into()).map_err(|e| path_error(dir, e))?,
+    };
+    let memory_share = (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN);
+    let port_offset = args.port_offset.unwrap_or(0);
+    let cores_per_node = if count > 1 { config_file::online_cores() / usize::from(count) } else { 0 };
+    let spec = |id: u8| {
+        let port = |(door, base): (&'static str, u16)| {
+            let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
+            port.map(|port| (door, port)).with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
+        };
+        let doors = listeners().filter(|(door, _)| count > 1 || *door != "peer");
+        let first_core = usize::from(id - 1) * cores_per_node;
+        anyhow::Ok(NodeSpec {
+            id,
+            ports: doors.map(port).collect::<Result<_, _>>()?,
+            config: config_path(id),
+            log: log_path(id),
+            cores: (first_core..first_core + cores_per_node).collect(),
+            core_count: args.cores,
+            max_connections: args.max_connections,
+            disk_bytes,
+            memory_bytes: args.memory.map_or(memory_share, |size| size.0),
+        })
+    };
+    let mut specs = (1..=count).map(spec).collect::<Result<Vec<_>>>()?;
+    match existing_count {
+        0 => bootstrap(dir, &specs)?,
+        _ => specs.iter_mut().try_for_each(|spec| spec.load_ports(dir, args.port_offset.is_some()))?,
+    }
+    Ok(specs)
+}
 
-    /// Bootstraps a new cluster by formatting the data directories and writing the configurations. The first node's configuration
-    /// is written last and marks completion, so an interrupted bootstrap starts over.
-    fn bootstrap(&self, dir: &Path) -> Result<()> {
-        let cluster = format!("{:016x}{:016x}", runtime::random(), runtime::random());
-        let members: Vec<String> = self
-            .nodes
-            .iter()
-            .filter_map(|node| {
-                let (_, port) = node.ports.iter().find(|(door, _)| *door == "peer")?;
-                Some(format!("\"{}=127.0.0.1:{port}\"", node.id))
-            })
-            .collect();
-        let secret = dir.join("peer.secret");
+/// Formats a startup error. `DiskTooSmall` reports the space for one node, so it is scaled to match `--disk`, which covers all
+/// `count` nodes.
+fn describe_error(error: runtime::StartError, count: u64) -> anyhow::Error {
+    match error {
+        runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if count > 1 => anyhow!(
+            "each of the {count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
+             on a file system with that much free space",
+            required_mib * count
+        ),
+        error => error.into(),
+    }
+}
+
+/// Bootstraps a new cluster by formatting the data directories and writing the configurations. The first node's configuration is
+/// written last and marks completion, so an interrupted bootstrap starts over.
+fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
+    let cluster = format!("{:032x}", runtime::random_cluster_id().0);
+    let member = |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
+    let members = nodes.iter().filter_map(member).collect::<Vec<_>>().join(", ");
+    let secret_path = dir.join("peer.secret");
+    if !members.is_empty() {
+        let secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
+        let file = private_file::create(&secret_path);
+        file.and_then(|mut file| writeln!(file, "{secret}")).map_err(|e| path_error(&secret_path, e))?;
+    }
+    for node in nodes.iter().rev() {
+        let data_dir = dir.join(format!("node-{}", node.id));
+        let mut text = format!("node = {}\ndata = {:?}\ncluster = \"{cluster}\"\n", node.id, data_dir);
         if !members.is_empty() {
-            let random_secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
-            let file = private_file::create(&secret);
-            file.and_then(|mut file| writeln!(file, "{random_secret}")).map_err(|e| path_error(&secret, e))?;
+            // Each node gets only its share of the cores: with more loops, the nodes of one host would compete for them.
+            let cores = node.cores.len().max(1);
+            text += &format!("members = [{members}]\npeer-secret = {secret_path:?}\ncores = {cores}\npin = \"no\"\n");
         }
-        for node in self.nodes.iter().rev() {
-            let data_dir = dir.join(format!("node-{}", node.id));
-            let mut text = format!("node = {}\ndata = {:?}\ncluster = \"{cluster}\"\n", node.id, data_dir);
-            if !members.is_empty() {
-                // Each node gets only its share of the cores: with more loops, the nodes of one host would compete for them.
-                text += &format!(
-                    "members = [{}]\npeer-secret = {secret:?}\ncores = {}\npin = \"no\"\n",
-                    members.join(", "),
-                    node.cores.len().max(1)
-                );
-            }
-            for (door, port) in node.ports.iter().filter(|(door, _)| *door != "peer") {
-                text += &format!("{door} = \"127.0.0.1:{port}\"\n");
-            }
-            // In a development cluster, allow all four-letter words. Disable the per-address limit, because all clients have the
-            // same address.
-            text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
-            let _ = std::fs::remove_dir_all(&data_dir);
-            let args = config::Args::from_toml(&text)?;
-            let args = config::Args { disk: Some(config::Size(node.disk)), ..args };
-            let node_config = args.check(1)?;
-            runtime::format(&node_config, false).map_err(|e| self.describe_error(e))?;
-            std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
+        for (door, port) in node.ports.iter().filter(|(door, _)| *door != "peer") {
+            text += &format!("{door} = \"127.0.0.1:{port}\"\n");
         }
-        Ok(())
+        // In a development cluster, allow all four-letter words. Disable the per-address limit, because all clients have the same
+        // address.
+        text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
+        let _ = std::fs::remove_dir_all(&data_dir);
+        let args = config::Args { disk: Some(config::Size(node.disk_bytes)), ..config::Args::from_toml(&text)? };
+        runtime::format(&args.check(1)?, false).map_err(|error| describe_error(error, nodes.len() as u64))?;
+        std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
     }
-
-    /// Reads the ports from the nodes' configurations. An existing cluster must keep its ports, because its log records the
-    /// members' addresses.
-    fn load_ports(&mut self, dir: &Path, offset: Option<u16>) -> Result<()> {
-        for node in &mut self.nodes {
-            let node_config =
-                config_file::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
-            // A cluster created by an older release may have fewer doors.
-            let has_listener =
-                |name: &str| node_config.listen.iter().any(|(listener, _)| runtime::door_name(*listener) == name);
-            node.ports.retain(|(door, _)| ["admin", "peer"].contains(door) || has_listener(door));
-            for (door, port) in &mut node.ports {
-                let existing = match *door {
-                    "admin" => node_config.admin,
-                    _ => node_config
-                        .listen
-                        .iter()
-                        .find(|(listener, _)| runtime::door_name(*listener) == *door)
-                        .map(|(_, address)| *address),
-                };
-                let existing = existing.with_context(|| format!("{}: no {door} port", node.config.display()))?.port();
-                if offset.is_some() && existing != *port {
-                    bail!(
-                        "{} holds a cluster whose {door} port is {existing}; leave out --port-offset, or pass another --data",
-                        dir.display()
-                    );
-                }
-                *port = existing;
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// The binary of this process, even if its file has been replaced by a build.
@@ -235,26 +204,25 @@ impl Node {
     pub fn start(spec: &NodeSpec, program: &str) -> Result<Node> {
         let log = OpenOptions::new().create(true).append(true).open(&spec.log);
         let log = log.map_err(|e| path_error(&spec.log, e))?;
-        let copy = |log: &File| log.try_clone().map_err(|e| path_error(&spec.log, e));
+        let log_copy = log.try_clone().map_err(|e| path_error(&spec.log, e))?;
         let mut command = Command::new(program);
         command.arg0("quorate").arg("serve").arg("--config").arg(&spec.config);
-        if let Some(connections) = spec.connections {
+        if let Some(connections) = spec.max_connections {
             command.arg("--max-connections").arg(connections.to_string());
         }
         if let Some(cores) = spec.core_count {
             command.arg("--cores").arg(cores.to_string());
         }
         // A limit that the user has written into the configuration takes precedence.
-        let configured =
-            config_file::load_config(Some(&spec.config), config::Args::default(), config::Args::default())?;
-        command.arg("--disk").arg(configured.disk_limit.unwrap_or(spec.disk).to_string());
+        let configured = spec.load_config()?;
+        command.arg("--disk").arg(configured.disk_limit.unwrap_or(spec.disk_bytes).to_string());
         if program == SELF_EXE {
             // Pass these flags only to this binary, because another release may not support them.
             command.args(["--admin-write", "--consul-loopback-checks=true"]);
-            command.arg("--memory").arg(configured.memory_limit.unwrap_or(spec.memory).to_string());
+            command.arg("--memory").arg(configured.memory_limit.unwrap_or(spec.memory_bytes).to_string());
         }
         command.envs([runtime::tunables_env()]).env(token::ENV_VAR, &*TOKEN);
-        command.stdin(Stdio::null()).stdout(copy(&log)?).stderr(log);
+        command.stdin(Stdio::null()).stdout(log_copy).stderr(log);
         // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
         command.process_group(0);
         let (parent, cores) = (std::process::id(), spec.cores.clone());
@@ -265,9 +233,6 @@ impl Node {
                 if libc::getppid() as u32 != parent {
                     libc::_exit(1); // The parent died before the call to prctl, so no signal would end this process.
                 }
-                let mut empty_set: libc::sigset_t = std::mem::zeroed();
-                libc::sigemptyset(&mut empty_set);
-                libc::pthread_sigmask(libc::SIG_SETMASK, &empty_set, std::ptr::null_mut());
                 if !cores.is_empty() {
                     let mut set: libc::cpu_set_t = std::mem::zeroed();
                     cores.iter().for_each(|core| libc::CPU_SET(*core, &mut set));
@@ -290,31 +255,22 @@ impl Node {
 
     /// Whether the listener on the node's admin port belongs to this child rather than to an older process.
     pub fn owns_admin_port(&self) -> bool {
-        const TCP_LISTEN: &str = "0A";
-        let port = format!(":{:04X}", self.spec.admin_address().port());
-        let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-        let lines = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let listening =
-            lines.filter(|fields| fields.len() > 9 && fields[1].ends_with(&port) && fields[3] == TCP_LISTEN);
-        let listening: Vec<String> = listening.map(|fields| format!("socket:[{}]", fields[9])).collect();
-        let Ok(files) = std::fs::read_dir(format!("/proc/{}/fd", self.pid())) else { return false };
-        let mut open_files = files.flatten().filter_map(|file| std::fs::read_link(file.path()).ok());
-        open_files.any(|link| listening.iter().any(|socket| link.as_os_str() == socket.as_str()))
+        doctor::has_socket(self.pid(), &doctor::listening_sockets(self.spec.admin_address().port()))
     }
 
     /// Returns the exit status if the process has exited. The status is returned only once.
-    pub fn poll_exit(&mut self) -> Option<String> {
+    pub fn poll_exit(&mut self) -> Option<ExitStatus> {
         if self.has_exited {
             return None;
         }
         let status = self.child.try_wait().ok()??;
         self.has_exited = true;
-        Some(status.to_string())
+        Some(status)
     }
 
-    pub fn signal(&self, signal: libc::c_int) {
-        // SAFETY: no pointers. The child has not been reaped, so its pid cannot have been reused.
-        unsafe { libc::kill(self.child.id() as libc::pid_t, signal) };
+    /// Sends a signal. The node must be alive, because the id of a reaped process can be reused.
+    pub fn signal(&self, signal: Signal) {
+        let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
     pub fn last_log_line(&self) -> String {

@@ -40,13 +40,9 @@ pub fn check_latency(config: &Config, report: &mut Report) {
         }
     };
     latencies.sort_unstable();
-    let (median, worst) = (latencies[WRITE_COUNT / 2], latencies[WRITE_COUNT - 1]);
-    let message = format!(
-        "a synced write in {} takes {} ms, the worst of {WRITE_COUNT} took {}",
-        dir.display(),
-        format_millis(median.as_secs_f64()),
-        format_millis(worst.as_secs_f64())
-    );
+    let (dir, median) = (dir.display(), latencies[WRITE_COUNT / 2]);
+    let [median_ms, worst_ms] = [median, latencies[WRITE_COUNT - 1]].map(|time| format_millis(time.as_secs_f64()));
+    let message = format!("a synced write in {dir} takes {median_ms} ms, the worst of {WRITE_COUNT} took {worst_ms}");
     if median > SLOW_THRESHOLD {
         let remedy = "Every write waits that long: use a dedicated disk with power-loss protection.";
         report.warn("disk", message, remedy);
@@ -86,26 +82,15 @@ pub fn check_space(config: &Config, report: &mut Report) {
         Err(error) => return report.critical("space", format!("{}: {error}", dir.display()), "See --data."),
     };
     let remedy = "Give the data directory more space (--disk, or its file system).";
+    let summary = format!("{} is limited to {}", dir.display(), format_bytes(limit));
     match DiskSpace::for_new_directory(limit) {
         Err(LimitTooSmall { required_bytes }) => {
-            let message = format!(
-                "{} is limited to {}, but a node needs {}",
-                dir.display(),
-                format_bytes(limit),
-                format_bytes(required_bytes)
-            );
-            report.critical("space", message, remedy);
+            report.critical("space", format!("{summary}, but a node needs {}", format_bytes(required_bytes)), remedy);
         }
         Ok(disk_space) => {
             let log_bytes = disk_space.params().log_bytes();
-            let message = format!(
-                "{} is limited to {}, and uses {}: up to {} for the log, and data of up to {}",
-                dir.display(),
-                format_bytes(limit),
-                format_bytes(used),
-                format_bytes(log_bytes),
-                format_bytes(disk_space.state_limit())
-            );
+            let [used, log, state] = [used, log_bytes, disk_space.state_limit()].map(format_bytes);
+            let message = format!("{summary}, and uses {used}: up to {log} for the log, and data of up to {state}");
             if log_bytes < Params::default().log_bytes() / 4 {
                 report.info("space", message, format!("This is enough only for little data. {remedy}"));
             } else {
@@ -121,7 +106,7 @@ mod tests {
 
     #[test]
     fn measuring_leaves_nothing_behind() {
-        let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+        let dir = testkit::temp_dir();
         assert_eq!(measure(dir.path()).unwrap().len(), WRITE_COUNT);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

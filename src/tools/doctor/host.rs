@@ -32,7 +32,7 @@ pub fn check_io_uring(config: &Config, report: &mut Report) {
                 true => format!("with {feature}"),
                 false => format!("without {feature} (Linux {since})"),
             };
-            report.ok("io_uring", format!("allowed, {}", runtime::ring_extras().map(describe).join(", ")));
+            report.ok("io_uring", format!("allowed, {}", runtime::ring_features().map(describe).join(", ")));
         }
     }
 }

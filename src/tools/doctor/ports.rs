@@ -9,17 +9,17 @@ use quorate_runtime::config::Config;
 
 use super::{Report, RunningNode};
 
-pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report) {
+pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut Report) {
     let doors = config.listen.iter().map(|(door, address)| (runtime::door_name(*door), *address));
-    let (mut free, mut node_ports) = (Vec::new(), Vec::new());
+    let (mut free_ports, mut node_ports) = (Vec::new(), Vec::new());
     for (door, address) in doors.chain(config.admin.map(|address| ("admin", address))) {
         let label = format!("{} ({door})", address.port());
         match TcpListener::bind(address).map_err(|error| error.kind()) {
-            Ok(_) => free.push(label),
+            Ok(_) => free_ports.push(label),
             Err(ErrorKind::AddrInUse) => match owner(address) {
-                Some((pid, _)) if running.is_some_and(|node| node.pid == Some(pid)) => node_ports.push(label),
+                Some((pid, _)) if running_node.is_some_and(|node| node.pid == Some(pid)) => node_ports.push(label),
                 // The owner is not visible to this user. Assume that it is the running node.
-                None if running.is_some() => node_ports.push(label),
+                None if running_node.is_some() => node_ports.push(label),
                 None => report.warn(
                     "ports",
                     format!("{address}, the {door} port, is in use by another user's process"),
@@ -46,8 +46,8 @@ pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report
             ),
         }
     }
-    if !free.is_empty() {
-        report.ok("ports", format!("these ports are free: {}", free.join(", ")));
+    if !free_ports.is_empty() {
+        report.ok("ports", format!("these ports are free: {}", free_ports.join(", ")));
     }
     if !node_ports.is_empty() {
         report.ok("ports", format!("the node listens at {}", node_ports.join(", ")));
@@ -56,22 +56,23 @@ pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report
 
 /// Returns the pid and name of the process that listens on the port of `address`, if it is visible to this user.
 pub fn owner(address: SocketAddr) -> Option<(u32, String)> {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).unwrap_or_default());
-    let sockets: Vec<String> = tables.iter().flat_map(|table| listeners(table, address.port())).collect();
+    let sockets = listening_sockets(address.port());
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let owns_socket = |pid: &u32| {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        let mut links = files.filter_map(|file| fs::read_link(file.path()).ok());
-        links.any(|link| sockets.iter().any(|socket| link.as_os_str() == socket.as_str()))
-    };
-    let pid = pids.find(owns_socket)?;
+    let pid = pids.find(|pid| has_socket(*pid, &sockets))?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some((pid, name.trim().to_owned()))
 }
 
-/// The sockets that listen at a port, in the notation of the links in `/proc/PID/fd`.
-fn listeners(table: &str, port: u16) -> Vec<String> {
+/// Whether the process has one of `sockets` open.
+pub fn has_socket(pid: u32, sockets: &[String]) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let mut links = files.filter_map(|file| fs::read_link(file.path()).ok());
+    links.any(|link| sockets.iter().any(|socket| link.as_os_str() == socket.as_str()))
+}
+
+/// Returns the sockets that listen at `port`, in the notation of the links in `/proc/PID/fd`.
+pub fn listening_sockets(port: u16) -> Vec<String> {
     const TCP_LISTEN: &str = "0A";
     let socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -79,7 +80,8 @@ fn listeners(table: &str, port: u16) -> Vec<String> {
         let is_match = u16::from_str_radix(local_port, 16) == Ok(port) && *fields.get(3)? == TCP_LISTEN;
         is_match.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
     };
-    table.lines().skip(1).filter_map(socket).collect()
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).unwrap_or_default());
+    tables.iter().flat_map(|table| table.lines().skip(1)).filter_map(socket).collect()
 }
 
 #[cfg(test)]
@@ -89,9 +91,8 @@ mod tests {
     #[test]
     fn the_owner_of_a_used_port_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (pid, _) = owner(listener.local_addr().unwrap()).expect("it is this process'");
-        assert_eq!(pid, std::process::id());
         let address = listener.local_addr().unwrap();
+        assert_eq!(owner(address).unwrap().0, std::process::id());
         drop(listener);
         assert_eq!(owner(address), None);
     }

@@ -31,14 +31,11 @@ impl Redactor {
         let referenced = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
         let contents = secret.chain(keys).chain(referenced).filter_map(|file| fs::read_to_string(file).ok());
         // Match single lines, because a key may appear without its PEM header and footer.
-        let lines: Vec<String> = contents
+        let secrets = contents
             .flat_map(|text| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())
             .filter(|line| line.len() >= 16 && !line.starts_with("-----"))
             .collect();
-        Redactor {
-            patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("the patterns are valid")),
-            secrets: lines,
-        }
+        Redactor { patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("the patterns are valid")), secrets }
     }
 
     pub fn redact(&self, text: &str) -> String {

@@ -1,6 +1,8 @@
 //! The table of etcd's flags and the effect of each. `ETCD_` environment variables and the configuration file use the same names.
 
-use anyhow::{Context, Result, anyhow, bail};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::parse_duration;
 
 use crate::tools::etcd::settings::Settings;
@@ -10,7 +12,7 @@ use crate::tools::etcd::urls;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueKind {
     Text,
-    /// The value may be left out.
+    /// A boolean, whose value may be omitted.
     Bool,
     /// A duration such as `5m`. In the configuration file, a number of nanoseconds.
     Duration,
@@ -62,15 +64,51 @@ const fn rejected_switch(name: &'static str, hint: &'static str) -> Flag {
     Flag { name, value_kind: ValueKind::Bool, default: "false", effect: Effect::Rejected(hint) }
 }
 
+fn set<T: From<String>>(value: &str, target: &mut T) -> Result<()> {
+    *target = value.to_owned().into();
+    Ok(())
+}
+
+fn set_path(value: &str, target: &mut Option<PathBuf>) -> Result<()> {
+    *target = Some(value.into());
+    Ok(())
+}
+
+/// Sets a comma-separated list. `*` allows everything and is stored as an empty list.
+fn set_list(value: &str, target: &mut Vec<String>) -> Result<()> {
+    *target = value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect();
+    if target.iter().any(|item| item == "*") {
+        target.clear();
+    }
+    Ok(())
+}
+
+fn set_bool(value: &str, target: &mut bool) -> Result<()> {
+    set_choice(value, ["false", "true"], target)
+}
+
+/// Sets `target` to false for the first of two allowed values, and to true for the second.
+fn set_choice(value: &str, [first, second]: [&str; 2], target: &mut bool) -> Result<()> {
+    ensure!(value == first || value == second, "is neither {first} nor {second}");
+    *target = value == second;
+    Ok(())
+}
+
+fn set_number(value: &str, target: &mut Option<u64>) -> Result<()> {
+    *target = Some(value.parse().map_err(|_| anyhow!("is not a number"))?);
+    Ok(())
+}
+
 const DISCOVERY_HINT: &str = "there is no discovery; name the members in --initial-cluster";
+
 /// All flags, in the order of `etcd --help`.
 pub const FLAGS: &[Flag] = &[
-    setting("name", |s, v| s.set_string(v, |s| &mut s.name)),
-    setting("data-dir", |s, v| s.set_path(v, |s| &mut s.data_dir)),
+    setting("name", |s, v| set(v, &mut s.name)),
+    setting("data-dir", |s, v| set_path(v, &mut s.data_dir)),
     unsupported("wal-dir", "", "the log and snapshots are both stored in --data-dir"),
     ignored("snapshot-count"),
-    setting("heartbeat-interval", |s, v| s.set_number(v, |s| &mut s.args.heartbeat_ms)),
-    setting("election-timeout", |s, v| s.set_number(v, |s| &mut s.args.election_timeout_ms)),
+    setting("heartbeat-interval", |s, v| set_number(v, &mut s.args.heartbeat_ms)),
+    setting("election-timeout", |s, v| set_number(v, &mut s.args.election_timeout_ms)),
     ignored_switch("initial-election-tick-advance"),
     setting("listen-peer-urls", |s, v| urls::parse_list(v, &mut s.listen_peers)),
     setting("listen-client-urls", |s, v| urls::parse_list(v, &mut s.listen_clients)),
@@ -89,7 +127,7 @@ pub const FLAGS: &[Flag] = &[
     ignored("backend-batch-limit"),
     unsupported("max-txn-ops", "128", "a transaction may have 128 operations"),
     unsupported("max-request-bytes", "1572864", "a request may have 1.5 MiB"),
-    setting("max-concurrent-streams", |s, v| s.set_number(v, |s| &mut s.streams_max)),
+    setting("max-concurrent-streams", |s, v| set_number(v, &mut s.streams_max)),
     ignored("grpc-keepalive-min-time"),
     ignored("grpc-keepalive-interval"),
     ignored("grpc-keepalive-timeout"),
@@ -101,16 +139,9 @@ pub const FLAGS: &[Flag] = &[
     Flag { default: "InitialCorruptCheck=true", ..ignored("feature-gates") },
     // Clustering.
     setting("initial-advertise-peer-urls", |s, v| urls::parse_list(v, &mut s.advertise_peers)),
-    setting("initial-cluster", |s, v| s.set_optional(v, |s| &mut s.initial_cluster)),
-    setting("initial-cluster-state", |s, v| {
-        s.is_joining = match v {
-            "new" => false,
-            "existing" => true,
-            _ => bail!("is neither new nor existing"),
-        };
-        Ok(())
-    }),
-    setting("initial-cluster-token", |s, v| s.set_string(v, |s| &mut s.cluster_token)),
+    setting("initial-cluster", |s, v| set(v, &mut s.initial_cluster)),
+    setting("initial-cluster-state", |s, v| set_choice(v, ["new", "existing"], &mut s.is_joining)),
+    setting("initial-cluster-token", |s, v| set(v, &mut s.cluster_token)),
     setting("advertise-client-urls", |s, v| urls::parse_list(v, &mut s.advertise_clients)),
     rejected("discovery", "", DISCOVERY_HINT),
     rejected("discovery-token", "", DISCOVERY_HINT),
@@ -130,60 +161,46 @@ pub const FLAGS: &[Flag] = &[
     ignored("discovery-cacert"),
     ignored("discovery-user"),
     ignored("discovery-password"),
-    bool_setting("strict-reconfig-check", |s, v| s.set_bool(v, |s| &mut s.is_reconfig_strict)),
+    bool_setting("strict-reconfig-check", |s, v| set_bool(v, &mut s.is_reconfig_strict)),
     ignored_switch("pre-vote"),
-    setting("auto-compaction-retention", |s, v| s.set_string(v, |s| &mut s.retention)),
-    setting("auto-compaction-mode", |s, v| {
-        s.keeps_revisions = match v {
-            "periodic" => false,
-            "revision" => true,
-            _ => bail!("is neither periodic nor revision"),
-        };
-        Ok(())
-    }),
+    setting("auto-compaction-retention", |s, v| set(v, &mut s.retention)),
+    setting("auto-compaction-mode", |s, v| set_choice(v, ["periodic", "revision"], &mut s.keeps_revisions)),
     ignored("v2-deprecation"),
     // Security.
-    setting("cert-file", |s, v| s.set_path(v, |s| &mut s.client_tls.cert)),
-    setting("key-file", |s, v| s.set_path(v, |s| &mut s.client_tls.key)),
-    bool_setting("client-cert-auth", |s, v| s.set_bool(v, |s| &mut s.client_tls.requires_cert)),
+    setting("cert-file", |s, v| set_path(v, &mut s.client_tls.cert)),
+    setting("key-file", |s, v| set_path(v, &mut s.client_tls.key)),
+    bool_setting("client-cert-auth", |s, v| set_bool(v, &mut s.client_tls.requires_cert)),
     unsupported("client-cert-file", "", "the node makes no client connections"),
     unsupported("client-key-file", "", "the node makes no client connections"),
-    setting("client-crl-file", |s, v| s.set_path(v, |s| &mut s.client_tls.crl)),
-    setting("client-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.client_tls.allowed_hosts)),
+    setting("client-crl-file", |s, v| set_path(v, &mut s.client_tls.crl)),
+    setting("client-cert-allowed-hostname", |s, v| set_list(v, &mut s.client_tls.allowed_hosts)),
     // etcd accepts the next key only in its configuration file.
-    setting("client-cert-allowed-cn", |s, v| s.set_list(v, |s| &mut s.client_tls.allowed_names)),
-    setting("trusted-ca-file", |s, v| s.set_path(v, |s| &mut s.client_tls.ca)),
-    bool_setting("auto-tls", |s, v| s.set_bool(v, |s| &mut s.client_tls.auto_tls)),
-    setting("peer-cert-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.cert)),
-    setting("peer-key-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.key)),
-    bool_setting("peer-client-cert-auth", |s, v| s.set_bool(v, |s| &mut s.peer_tls.requires_cert)),
+    setting("client-cert-allowed-cn", |s, v| set_list(v, &mut s.client_tls.allowed_names)),
+    setting("trusted-ca-file", |s, v| set_path(v, &mut s.client_tls.ca)),
+    bool_setting("auto-tls", |s, v| set_bool(v, &mut s.client_tls.auto_tls)),
+    setting("peer-cert-file", |s, v| set_path(v, &mut s.peer_tls.cert)),
+    setting("peer-key-file", |s, v| set_path(v, &mut s.peer_tls.key)),
+    bool_setting("peer-client-cert-auth", |s, v| set_bool(v, &mut s.peer_tls.requires_cert)),
     unsupported("peer-client-cert-file", "", "peers are dialled with --peer-cert-file"),
     unsupported("peer-client-key-file", "", "peers are dialled with --peer-cert-file"),
-    setting("peer-trusted-ca-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.ca)),
-    setting("peer-cert-allowed-cn", |s, v| s.set_list(v, |s| &mut s.peer_tls.allowed_names)),
-    setting("peer-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.peer_tls.allowed_hosts)),
-    bool_setting("peer-auto-tls", |s, v| s.set_bool(v, |s| &mut s.peer_tls.auto_tls)),
+    setting("peer-trusted-ca-file", |s, v| set_path(v, &mut s.peer_tls.ca)),
+    setting("peer-cert-allowed-cn", |s, v| set_list(v, &mut s.peer_tls.allowed_names)),
+    setting("peer-cert-allowed-hostname", |s, v| set_list(v, &mut s.peer_tls.allowed_hosts)),
+    bool_setting("peer-auto-tls", |s, v| set_bool(v, &mut s.peer_tls.auto_tls)),
     setting("self-signed-cert-validity", |s, v| {
         s.cert_validity_years = v.parse().ok().filter(|years| *years > 0).context("is not a number of years")?;
         Ok(())
     }),
-    setting("peer-crl-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.crl)),
+    setting("peer-crl-file", |s, v| set_path(v, &mut s.peer_tls.crl)),
     ignored("cipher-suites"),
-    setting("cors", |s, v| s.set_list(v, |s| &mut s.cors_origins)),
-    setting("host-whitelist", |s, v| s.set_list(v, |s| &mut s.allowed_hosts)),
-    setting("tls-min-version", |s, v| {
-        s.tls13_only = match v {
-            "TLS1.2" => false,
-            "TLS1.3" => true,
-            _ => bail!("is neither TLS1.2 nor TLS1.3"),
-        };
-        Ok(())
-    }),
+    setting("cors", |s, v| set_list(v, &mut s.cors_origins)),
+    setting("host-whitelist", |s, v| set_list(v, &mut s.allowed_hosts)),
+    setting("tls-min-version", |s, v| set_choice(v, ["TLS1.2", "TLS1.3"], &mut s.tls13_only)),
     ignored("tls-max-version"),
     // Authentication.
-    setting("auth-token", |s, v| s.set_optional(v, |s| &mut s.args.doors.etcd.etcd_auth_token)),
+    setting("auth-token", |s, v| set(v, &mut s.args.doors.etcd.etcd_auth_token)),
     unsupported("bcrypt-cost", "10", "it is 10"),
-    setting("auth-token-ttl", |s, v| s.set_number(v, |s| &mut s.token_ttl_s)),
+    setting("auth-token-ttl", |s, v| set_number(v, &mut s.token_ttl_s)),
     // Monitoring and logs.
     ignored_switch("enable-pprof"),
     ignored("metrics"),
@@ -234,11 +251,11 @@ pub const FLAGS: &[Flag] = &[
     ignored_switch("enable-lease-checkpoint-persist"),
     ignored_switch("txn-mode-write-with-shared-buffer"),
     ignored_switch("stop-grpc-service-on-defrag"),
-    bool_setting("enable-v2", |s, v| s.set_bool(v, |s| &mut s.has_v2)),
-    bool_setting("force-new-cluster", |s, v| s.set_bool(v, |s| &mut s.force_new_cluster)),
+    bool_setting("enable-v2", |s, v| set_bool(v, &mut s.has_v2)),
+    bool_setting("force-new-cluster", |s, v| set_bool(v, &mut s.force_new_cluster)),
     rejected_switch("unsafe-no-fsync", "a loss of power would lose acknowledged writes; leave it out"),
     // An extension that etcd does not have.
-    setting("quorate-config", |s, v| s.set_path(v, |s| &mut s.extra_config)),
+    setting("quorate-config", |s, v| set_path(v, &mut s.extra_config)),
 ];
 
 /// Looks up a flag by name. Ignores the prefix `experimental-`, which some flags have before etcd 3.6.

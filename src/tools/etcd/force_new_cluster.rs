@@ -86,5 +86,5 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
             fs::rename(entry.path(), to.join(entry.file_name()))?;
         }
     }
-    [to, from].into_iter().try_for_each(|folder| File::open(folder)?.sync_all())
+    [to, from].into_iter().try_for_each(|dir| File::open(dir)?.sync_all())
 }

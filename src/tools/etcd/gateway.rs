@@ -59,24 +59,20 @@ pub fn run(command: &str, flags: &[String]) -> Result<()> {
     if command == "grpc-proxy" && args.endpoints.iter().any(|url| url.starts_with("https://")) {
         bail!("this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients");
     }
-    serve::init_logging(tracing::Level::INFO);
+    serve::init_logging(tracing::Level::INFO, &[]);
     let address = |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
     let members: Arc<Members> =
         Arc::new(args.endpoints.iter().map(|url| (address(url), Mutex::new(Instant::now()))).collect());
     let listener = TcpListener::bind(&args.listen_addr)
         .map_err(|error| anyhow!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr))?;
     let local_addr = listener.local_addr()?;
-    if members
-        .iter()
-        .any(|member| member.0.to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|other| other == local_addr)))
-    {
+    let is_self = |host: &String| host.to_socket_addrs().is_ok_and(|mut addrs| addrs.any(|addr| addr == local_addr));
+    if members.iter().any(|(address, _)| is_self(address)) {
         bail!("--endpoints names {local_addr}, which is this proxy itself");
     }
     serve::raise_file_limit();
-    tracing::info!(
-        "{} at {local_addr}",
-        if command == "gateway" { "ready to proxy client requests" } else { "started gRPC proxy" }
-    );
+    let message = if command == "gateway" { "ready to proxy client requests" } else { "started gRPC proxy" };
+    tracing::info!("{message} at {local_addr}");
     let delay = Duration::from_nanos(args.retry_delay.0);
     for (index, client) in listener.incoming().enumerate() {
         let members = members.clone();
@@ -102,10 +98,8 @@ fn dial(members: &Members, index: usize, delay: Duration) -> Option<TcpStream> {
     let (backing_off, healthy): (Vec<_>, Vec<_>) = members.iter().partition(is_backing_off);
     let rotation = healthy.iter().cycle().skip(index % healthy.len().max(1)).take(healthy.len());
     rotation.chain(&backing_off).find_map(|(address, retry_at)| {
-        let stream = address
-            .to_socket_addrs()
-            .ok()?
-            .find_map(|resolved| TcpStream::connect_timeout(&resolved, DIAL_TIMEOUT).ok());
+        let mut candidates = address.to_socket_addrs().ok()?;
+        let stream = candidates.find_map(|candidate| TcpStream::connect_timeout(&candidate, DIAL_TIMEOUT).ok());
         let mut retry_at = retry_at.lock().ok()?;
         if stream.is_none() && *retry_at <= now {
             tracing::warn!("{address} does not respond; new connections go to the other members");

@@ -22,9 +22,7 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
         for (url, response) in query_members(plan)? {
             match response {
                 Ok((cluster, members)) => match find_self(&members, own_url) {
-                    Some(member) if member.incarnation == Incarnation::UNKNOWN => {
-                        return Ok((cluster, member.id));
-                    }
+                    Some(member) if member.incarnation == Incarnation::UNKNOWN => return Ok((cluster, member.id)),
                     Some(member) => return Err(already_member_error(plan, member)),
                     None => has_member_list |= !members.members().is_empty(),
                 },
@@ -70,12 +68,12 @@ fn already_member_error(plan: &StartupPlan, member: &Member) -> anyhow::Error {
 }
 
 fn query_members(plan: &StartupPlan) -> Result<Vec<(Url, MembersResult)>> {
-    let paths = plan.config.host_tls.as_ref().and_then(|host_tls| host_tls.peers.as_ref());
-    let client_config = |paths: &tls::TlsOptions| match &paths.ca {
-        Some(ca) => tls::client_config(ca, Some((&paths.cert, &paths.key))),
+    let options = plan.config.host_tls.as_ref().and_then(|host_tls| host_tls.peers.as_ref());
+    let client_config = |options: &tls::TlsOptions| match &options.ca {
+        Some(ca) => tls::client_config(ca, Some((&options.cert, &options.key))),
         None => Ok(tls::insecure_client_config()),
     };
-    let tls = paths.map(client_config).transpose()?;
+    let tls = options.map(client_config).transpose()?;
     let responses =
         discovery::query_members(&plan.config, tls.as_ref(), plan.peer_urls.iter().map(|url| &*url.address))?;
     Ok(plan.peer_urls.iter().cloned().zip(responses).collect())

@@ -22,17 +22,11 @@ pub enum EarlyExit {
 }
 
 /// Each flag with its value as text.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct RawSettings {
-    pub values: Vec<(&'static Flag, String)>,
+    pub values: Values,
     /// Unknown variables and keys.
     pub unknown: Vec<String>,
-}
-
-impl std::fmt::Debug for Flag {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.name)
-    }
 }
 
 const CONFIG_FILE_FLAG: &str = "config-file";
@@ -42,18 +36,18 @@ pub fn read(
     environment: &[(String, String)],
     read_file: impl Fn(&str) -> std::io::Result<String>,
 ) -> Result<RawSettings> {
-    let (values, from_flag) = parse_command_line(args)?;
-    let from_variable =
-        || environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG)).map(|(_, path)| path.clone());
-    if let Some(path) = from_flag.or_else(from_variable).filter(|path| !path.is_empty()) {
+    let (values, path_from_flag) = parse_command_line(args)?;
+    let path_from_env = environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG));
+    if let Some(path) = path_from_flag.or(path_from_env.map(|(_, path)| path.clone())).filter(|path| !path.is_empty()) {
         let raw = read_file(&path).map_err(anyhow::Error::from).and_then(|text| from_yaml(&text));
         return raw.with_context(|| format!("cannot read {path}")).hint("check --config-file");
     }
     let mut raw = RawSettings { values, unknown: Vec::new() };
-    let explicit = raw.values.len();
+    let flag_count = raw.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
-        match FLAGS.iter().find(|flag| env_name(flag.name) == *key || env_name(&experimental_name(flag.name)) == *key) {
-            Some(flag) if raw.values[..explicit].iter().any(|(explicit, _)| explicit.name == flag.name) => {
+        let env_names = |flag: &Flag| [env_name(flag.name), env_name(&format!("experimental-{}", flag.name))];
+        match FLAGS.iter().find(|flag| env_names(flag).contains(key)) {
+            Some(flag) if raw.values[..flag_count].iter().any(|(other, _)| other.name == flag.name) => {
                 bail!("--{} and {key} are both given; unset the variable or leave out the flag", flag.name);
             }
             Some(_) if value.is_empty() => {}
@@ -68,10 +62,6 @@ fn env_name(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-fn experimental_name(name: &str) -> String {
-    format!("experimental-{name}")
-}
-
 type Values = Vec<(&'static Flag, String)>;
 
 /// Parses `-flag`, `--flag=value` and `--flag value`. Returns the path of the configuration file separately.
@@ -79,8 +69,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
     let (mut values, mut path) = (Vec::new(), None);
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
-        let stripped = arg.strip_prefix('-').filter(|rest| !rest.is_empty());
-        let Some(stripped) = stripped else {
+        let Some(stripped) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
             bail!("{arg:?} is not a valid flag");
         };
         let stripped = stripped.strip_prefix('-').unwrap_or(stripped);
@@ -147,9 +136,7 @@ fn from_yaml(text: &str) -> Result<RawSettings> {
                 continue;
             }
         };
-        let Yaml::Hash(inner) = value else {
-            bail!("{key} is not a mapping of keys to values");
-        };
+        let Yaml::Hash(inner) = value else { bail!("{key} is not a mapping of keys to values") };
         for (name, value) in inner {
             let Some(name) = name.into_string() else { continue };
             let flag = match (&name[..], prefix) {
@@ -170,9 +157,7 @@ impl RawSettings {
             self.unknown.push(display_name.to_owned());
             return Ok(());
         };
-        let Some(text) = yaml_to_string(value) else {
-            bail!("{display_name} has no plain value");
-        };
+        let Some(text) = yaml_to_string(value) else { bail!("{display_name} has no plain value") };
         if !text.is_empty() {
             let text = if flag.value_kind == ValueKind::Duration { format!("{text}ns") } else { text };
             self.values.push((flag, normalize(flag, text)?));
@@ -197,11 +182,10 @@ fn yaml_to_string(value: Yaml) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn parse_args(
-        args: &[&str],
-        environment: &[(&str, &str)],
-        file: &str,
-    ) -> Result<Vec<(&'static str, String)>, String> {
+    /// The flags with their values, or the error message. Unknown settings have the name `?`.
+    type ParseResult = Result<Vec<(&'static str, String)>, String>;
+
+    fn parse_args(args: &[&str], environment: &[(&str, &str)], file: &str) -> ParseResult {
         let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let raw = read(&args, &environment, |_| Ok(file.to_owned())).map_err(|error| match error.downcast() {
@@ -213,7 +197,7 @@ mod tests {
         Ok(raw.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
     }
 
-    fn ok_pairs(pairs: &[(&'static str, &str)]) -> Result<Vec<(&'static str, String)>, String> {
+    fn ok_pairs(pairs: &[(&'static str, &str)]) -> ParseResult {
         Ok(pairs.iter().map(|(name, value)| (*name, value.to_string())).collect())
     }
 
@@ -223,10 +207,8 @@ mod tests {
         let expected =
             [("name", "b"), ("client-cert-auth", "true"), ("data-dir", "-d"), ("peer-client-cert-auth", "false")];
         assert_eq!(parse_args(&args, &[], ""), ok_pairs(&expected));
-        assert_eq!(
-            parse_args(&["--experimental-initial-corrupt-check=true"], &[], ""),
-            ok_pairs(&[("initial-corrupt-check", "true")])
-        );
+        let result = parse_args(&["--experimental-initial-corrupt-check=true"], &[], "");
+        assert_eq!(result, ok_pairs(&[("initial-corrupt-check", "true")]));
     }
 
     /// The error messages are etcd's.
@@ -248,10 +230,8 @@ mod tests {
     #[test]
     fn environment_variables_supply_missing_flags() {
         let environment = [("ETCD_NAME", "a"), ("ETCD_PORT", "tcp://"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
-        assert_eq!(
-            parse_args(&["--log-level=warn"], &environment, ""),
-            ok_pairs(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")])
-        );
+        let result = parse_args(&["--log-level=warn"], &environment, "");
+        assert_eq!(result, ok_pairs(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")]));
         assert!(matches!(parse_args(&["--name=b"], &environment, ""), Err(error) if error.contains("ETCD_NAME")));
     }
 
@@ -270,13 +250,9 @@ mod tests {
             ("peer-cert-file", "p.pem"),
             ("?", "odd"),
         ];
-        assert_eq!(
-            parse_args(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file),
-            ok_pairs(&expected)
-        );
+        let result = parse_args(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file);
+        assert_eq!(result, ok_pairs(&expected));
         assert_eq!(parse_args(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"), ok_pairs(&[("name", "j")]));
-        assert!(
-            matches!(parse_args(&["--config-file=f"], &[], "a: [\n"), Err(error) if error.contains("not valid YAML"))
-        );
+        assert!(parse_args(&["--config-file=f"], &[], "a: [\n").unwrap_err().contains("not valid YAML"));
     }
 }

@@ -1,6 +1,6 @@
 //! Converts etcd's flags into a `quorate serve` configuration and the list of members that a joining node queries.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::checksum::hash128;
@@ -20,17 +20,17 @@ pub struct TlsSettings {
     pub key: Option<PathBuf>,
     pub ca: Option<PathBuf>,
     pub crl: Option<PathBuf>,
-    /// The remote end must present a certificate.
+    /// Whether the remote end must present a certificate.
     pub requires_cert: bool,
     /// If not empty, a certificate must have one of these common names. `allowed_hosts` restricts host names in the same way.
     pub allowed_names: Vec<String>,
     pub allowed_hosts: Vec<String>,
-    /// Generate a self-signed certificate if no certificate file is configured.
+    /// Whether to generate a self-signed certificate if no certificate file is configured.
     pub auto_tls: bool,
 }
 
-/// The values of etcd's flags, before validation. An omitted flag is `None` or has its default.
-#[derive(Debug)]
+/// The values of etcd's flags, before validation. Start from `Settings::new`, which has etcd's defaults.
+#[derive(Debug, Default)]
 pub struct Settings {
     pub name: String,
     pub data_dir: Option<PathBuf>,
@@ -69,83 +69,19 @@ pub struct Settings {
     pub extra_config: Option<PathBuf>,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
+impl Settings {
+    pub fn new() -> Settings {
         Settings {
             name: "default".into(),
-            data_dir: None,
-            listen_clients: None,
-            listen_http: None,
-            listen_peers: None,
-            listen_metrics: None,
-            advertise_clients: None,
-            advertise_peers: None,
-            initial_cluster: None,
-            is_joining: false,
             cluster_token: "etcd-cluster".into(),
-            client_tls: TlsSettings::default(),
-            peer_tls: TlsSettings::default(),
-            tls13_only: false,
             cert_validity_years: 1,
-            cors_origins: Vec::new(),
-            allowed_hosts: Vec::new(),
-            progress_interval: None,
-            quota: DEFAULT_QUOTA,
+            quota: 2 << 30,
             retention: "0".into(),
-            keeps_revisions: false,
-            has_v2: false,
-            token_ttl_s: None,
-            streams_max: None,
-            force_new_cluster: false,
             is_reconfig_strict: true,
-            args: config::Args::default(),
-            extra_config: None,
+            ..Settings::default()
         }
     }
-}
 
-/// etcd's default for `--quota-backend-bytes`.
-const DEFAULT_QUOTA: u64 = 2 << 30;
-
-/// Setters for the table of flags.
-impl Settings {
-    pub fn set_string(&mut self, value: &str, field: fn(&mut Settings) -> &mut String) -> Result<()> {
-        *field(self) = value.to_owned();
-        Ok(())
-    }
-
-    pub fn set_optional(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<String>) -> Result<()> {
-        *field(self) = Some(value.to_owned());
-        Ok(())
-    }
-
-    pub fn set_path(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<PathBuf>) -> Result<()> {
-        *field(self) = Some(value.into());
-        Ok(())
-    }
-
-    /// Sets a comma-separated list. `*` allows everything and is stored as an empty list.
-    pub fn set_list(&mut self, value: &str, field: fn(&mut Settings) -> &mut Vec<String>) -> Result<()> {
-        let items = value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned);
-        *field(self) = items.collect();
-        if field(self).iter().any(|item| item == "*") {
-            field(self).clear();
-        }
-        Ok(())
-    }
-
-    pub fn set_bool(&mut self, value: &str, field: fn(&mut Settings) -> &mut bool) -> Result<()> {
-        *field(self) = value == "true";
-        Ok(())
-    }
-
-    pub fn set_number(&mut self, value: &str, field: fn(&mut Settings) -> &mut Option<u64>) -> Result<()> {
-        *field(self) = Some(value.parse().map_err(|_| anyhow!("is not a number"))?);
-        Ok(())
-    }
-}
-
-impl Settings {
     fn retention_policy(&self) -> Result<Retention> {
         let number = self.retention.parse::<u64>().ok();
         let error = |error| anyhow!("--auto-compaction-retention={}: {error}", self.retention);
@@ -164,7 +100,7 @@ impl Settings {
 /// Everything needed to start a node.
 pub struct StartupPlan {
     pub config: Config,
-    /// The node joins an existing cluster.
+    /// Whether the node joins an existing cluster.
     pub is_joining: bool,
     /// The peer URLs of the other members.
     pub peer_urls: Vec<Url>,
@@ -182,53 +118,40 @@ fn urls_or_default(urls: Option<Vec<Url>>, port: u16) -> Vec<Url> {
 }
 
 impl TlsSettings {
-    /// Returns the TLS options for `urls`, or `None` if none of them uses TLS. `prefix` is the flag prefix, either empty or
-    /// `peer-`.
-    fn tls_options(&self, urls: &[&Url], prefix: &str, tls13_only: bool) -> Result<Option<tls::TlsOptions>> {
-        let Some(url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
+    /// Whether any setting requires the remote side's certificate to be verified.
+    fn needs_verification(&self) -> bool {
+        self.requires_cert || self.crl.is_some() || !self.allowed_names.is_empty() || !self.allowed_hosts.is_empty()
+    }
+
+    /// Returns the TLS options for `url`. `prefix` is the flag prefix, either empty or `peer-`.
+    fn tls_options(&self, url: &Url, prefix: &str, tls13_only: bool) -> Result<tls::TlsOptions> {
         let missing = |flag: &str| format!("--{prefix}{flag} is missing: {url} uses TLS");
         let cert = self.cert.clone().with_context(|| missing("cert-file"))?;
         let key = self.key.clone().with_context(|| missing("key-file"))?;
-        let verifies = self.requires_cert
-            || self.crl.is_some()
-            || !self.allowed_names.is_empty()
-            || !self.allowed_hosts.is_empty();
-        if self.ca.is_none() && (verifies || !prefix.is_empty()) {
+        if self.ca.is_none() && (self.needs_verification() || !prefix.is_empty()) {
             bail!("--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}");
         }
         let allowed_names = match (self.allowed_names.is_empty(), self.allowed_hosts.is_empty()) {
             (true, true) => AllowedNames::Any,
             (false, true) => AllowedNames::CommonNames(self.allowed_names.clone()),
             (true, false) => AllowedNames::Hosts(self.allowed_hosts.clone()),
-            (false, false) => {
-                bail!("--{prefix}cert-allowed-cn and --{prefix}cert-allowed-hostname exclude each other");
-            }
+            (false, false) => bail!("--{prefix}cert-allowed-cn and --{prefix}cert-allowed-hostname exclude each other"),
         };
         let (ca, crl) = (self.ca.clone(), self.crl.clone());
-        Ok(Some(tls::TlsOptions { cert, key, ca, crl, tls13_only, allowed_names }))
+        Ok(tls::TlsOptions { cert, key, ca, crl, tls13_only, allowed_names })
     }
 
     /// Like `tls_options`, for a self-signed certificate. No CA is involved, so flags that require certificate verification are
     /// an error.
-    fn self_signed_options(
-        &self,
-        urls: &[&Url],
-        dir: &Path,
-        prefix: &str,
-        tls13_only: bool,
-    ) -> Result<Option<tls::TlsOptions>> {
-        if !urls.iter().any(|url| url.is_tls) {
-            return Ok(None);
-        }
-        if self.requires_cert || self.crl.is_some() || !self.allowed_names.is_empty() || !self.allowed_hosts.is_empty()
-        {
+    fn self_signed_options(&self, dir: PathBuf, prefix: &str, tls13_only: bool) -> Result<tls::TlsOptions> {
+        if self.needs_verification() {
             bail!(
                 "--{prefix}auto-tls does not request certificates, but other flags restrict access by certificate; give \
                  --{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file"
             );
         }
         let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
-        Ok(Some(tls::TlsOptions { cert, key, tls13_only, ..tls::TlsOptions::default() }))
+        Ok(tls::TlsOptions { cert, key, tls13_only, ..tls::TlsOptions::default() })
     }
 }
 
@@ -241,19 +164,16 @@ impl Settings {
         }
         let storage_policy = StoragePolicy { quota: self.quota, retention: self.retention_policy()?, member: 0 };
         let mut warnings = Vec::new();
-        let advertised = urls_or_default(self.advertise_peers, 2380);
-        let own_url = advertised.first().context("--initial-advertise-peer-urls is empty")?.clone();
+        let advertised_peers = urls_or_default(self.advertise_peers, 2380);
+        let own_url = advertised_peers.first().context("--initial-advertise-peer-urls is empty")?.clone();
         let initial_cluster = self.initial_cluster.unwrap_or_else(|| format!("{}={own_url}", self.name));
         let founders = urls::parse_members(&initial_cluster).context("--initial-cluster")?;
         let own_index = founders.iter().position(|(name, _)| *name == self.name).with_context(|| {
             format!("couldn't find local name {:?} in the initial cluster configuration: {initial_cluster}", self.name)
         })?;
-        if !founders[own_index].1.contains(&own_url) {
-            bail!(
-                "--initial-cluster has {}={}, and --initial-advertise-peer-urls has {own_url}",
-                self.name,
-                founders[own_index].1[0]
-            );
+        let (name, own_urls) = &founders[own_index];
+        if !own_urls.contains(&own_url) {
+            bail!("--initial-cluster has {name}={}, and --initial-advertise-peer-urls has {own_url}", own_urls[0]);
         }
         if founders.len() > MEMBERS_MAX {
             bail!("--initial-cluster names {} members, and there can be {MEMBERS_MAX}", founders.len());
@@ -263,21 +183,20 @@ impl Settings {
         let mut client_urls = urls_or_default(self.listen_clients, 2379);
         client_urls.extend(self.listen_http.unwrap_or_default());
         let metrics = self.listen_metrics.unwrap_or_default();
-        let (mut listen, mut unix) = (Vec::new(), Vec::new());
+        let (mut listen, mut listen_unix) = (Vec::new(), Vec::new());
         for (urls, doors) in [
             (&client_urls, [etcd::CLIENT_PLAIN_LISTENER, etcd::CLIENT_LISTENER]),
             (&metrics, [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER]),
         ] {
             for url in urls {
                 match (doors[usize::from(url.is_tls)], url.is_unix) {
-                    (door, true) => unix.push((door, url.address.clone().into())),
+                    (door, true) => listen_unix.push((door, url.address.clone().into())),
                     (door, false) => listen.push((door, url.bind_address()?)),
                 }
             }
         }
-        if let Some(url) =
-            listen_peer_urls.iter().chain(founders.iter().flat_map(|founder| &founder.1)).find(|url| url.is_unix)
-        {
+        let founder_urls = founders.iter().flat_map(|(_, urls)| urls);
+        if let Some(url) = listen_peer_urls.iter().chain(founder_urls).find(|url| url.is_unix) {
             bail!("{url}: members cannot use Unix sockets among each other; use http or https");
         }
         for url in &listen_peer_urls {
@@ -288,31 +207,27 @@ impl Settings {
         }
         let data_dir = self.data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
         let mut certs_to_generate = Vec::new();
-        let mut paths = |tls_settings: &TlsSettings, urls: Vec<&Url>, advertised: &[Url], prefix: &str, dir: &str| {
-            if !tls_settings.auto_tls || tls_settings.cert.is_some() {
-                return tls_settings.tls_options(&urls, prefix, self.tls13_only);
+        let mut tls_options = |settings: &TlsSettings, urls: Vec<&Url>, advertised: &[Url], prefix: &str, dir: &str| {
+            let Some(tls_url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
+            if !settings.auto_tls || settings.cert.is_some() {
+                return settings.tls_options(tls_url, prefix, self.tls13_only).map(Some);
             }
-            let paths = tls_settings.self_signed_options(
-                &urls,
-                &data_dir.join("fixtures").join(dir),
-                prefix,
-                self.tls13_only,
-            )?;
+            let options = settings.self_signed_options(data_dir.join("fixtures").join(dir), prefix, self.tls13_only)?;
             let mut hosts: Vec<String> = urls.into_iter().chain(advertised).map(|url| url.host().to_owned()).collect();
             hosts.sort();
             hosts.dedup();
-            certs_to_generate.extend(paths.clone().map(|paths| (paths, hosts, self.cert_validity_years)));
-            Ok(paths)
+            certs_to_generate.push((options.clone(), hosts, self.cert_validity_years));
+            Ok(Some(options))
         };
         let advertised_clients = urls_or_default(self.advertise_clients, 2379);
         let client_listen_urls = client_urls.iter().chain(&metrics).collect();
         let host_tls = HostTls {
-            clients: paths(&self.client_tls, client_listen_urls, &advertised_clients, "", "client")?,
-            peers: paths(&self.peer_tls, listen_peer_urls.iter().collect(), &advertised, "peer-", "peer")?,
+            clients: tls_options(&self.client_tls, client_listen_urls, &advertised_clients, "", "client")?,
+            peers: tls_options(&self.peer_tls, listen_peer_urls.iter().collect(), &advertised_peers, "peer-", "peer")?,
             ..HostTls::default()
         };
         let is_authenticated =
-            host_tls.peers.as_ref().is_some_and(|paths| paths.ca.is_some()) || extra_args.peer_secret.is_some();
+            host_tls.peers.as_ref().is_some_and(|options| options.ca.is_some()) || extra_args.peer_secret.is_some();
         let public_listener =
             listen.iter().find(|(listener, address)| *listener == Listener::PEERS && !address.ip().is_loopback());
         if let Some((_, address)) = public_listener.filter(|_| !is_authenticated) {
@@ -335,35 +250,28 @@ impl Settings {
         // Disable the listeners that were not requested, so that several servers can run on one host without port conflicts.
         config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
         config.listen.extend(listen);
-        config.listen_unix = unix;
-        let ttl_s = self.token_ttl_s.filter(|ttl_s| *ttl_s > 0).unwrap_or(300);
-        config.doors.etcd.set_token_ttl(Nanos(ttl_s.saturating_mul(1_000_000_000)));
-        config.doors.etcd.is_reconfig_strict = self.is_reconfig_strict;
-        let streams = &mut config.doors.etcd.streams_max;
-        *streams =
-            self.streams_max.filter(|limit| *limit > 0).map_or(*streams, |limit| limit.min(*streams as u64) as usize);
+        config.listen_unix = listen_unix;
         config.admin = config.admin.filter(|_| has_admin);
         config.host_tls = (host_tls.clients.is_some() || host_tls.peers.is_some()).then_some(host_tls);
-        config.doors.etcd.client_urls =
-            Some(advertised_clients.iter().map(Url::to_string).collect::<Vec<_>>().join(","));
-        config.doors.etcd.name = Some(self.name);
-        config.doors.etcd.has_v2 = self.has_v2;
-        config.doors.etcd.has_peer_tls = own_url.is_tls;
-        config.doors.etcd.cors_origins = self.cors_origins;
-        config.doors.etcd.allowed_hosts = self.allowed_hosts;
-        config.doors.etcd.storage_policy = config.doors.etcd.storage_policy.or(Some(storage_policy));
-        config.doors.etcd.progress_interval = self.progress_interval.unwrap_or(config.doors.etcd.progress_interval);
+        let door = &mut config.doors.etcd;
+        let ttl_s = self.token_ttl_s.filter(|ttl_s| *ttl_s > 0).unwrap_or(300);
+        door.set_token_ttl(Nanos(ttl_s.saturating_mul(1_000_000_000)));
+        door.is_reconfig_strict = self.is_reconfig_strict;
+        if let Some(limit @ 1..) = self.streams_max {
+            door.streams_max = limit.min(door.streams_max as u64) as usize;
+        }
+        door.client_urls = Some(advertised_clients.iter().map(Url::to_string).collect::<Vec<_>>().join(","));
+        door.name = Some(self.name);
+        door.has_v2 = self.has_v2;
+        door.has_peer_tls = own_url.is_tls;
+        door.cors_origins = self.cors_origins;
+        door.allowed_hosts = self.allowed_hosts;
+        door.storage_policy.get_or_insert(storage_policy);
+        door.progress_interval = self.progress_interval.unwrap_or(door.progress_interval);
         let peer_urls = founders.iter().enumerate().filter(|(index, _)| *index != own_index);
         let peer_urls = peer_urls.flat_map(|(_, (_, urls))| urls.clone()).collect();
-        Ok(StartupPlan {
-            config,
-            is_joining: self.is_joining,
-            force_new_cluster: self.force_new_cluster,
-            peer_urls,
-            own_url,
-            certs_to_generate,
-            warnings,
-        })
+        let Settings { is_joining, force_new_cluster, .. } = self;
+        Ok(StartupPlan { config, is_joining, force_new_cluster, peer_urls, own_url, certs_to_generate, warnings })
     }
 }
 

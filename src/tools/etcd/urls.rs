@@ -80,10 +80,8 @@ pub fn parse_list(text: &str, target: &mut Option<Vec<Url>>) -> Result<()> {
 pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<Url>)>> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let (name, url) = part
-            .split_once('=')
-            .filter(|(name, _)| !name.is_empty())
-            .with_context(|| format!("{part:?} is not NAME=URL"))?;
+        let pair = part.split_once('=').filter(|(name, _)| !name.is_empty());
+        let (name, url) = pair.with_context(|| format!("{part:?} is not NAME=URL"))?;
         let url = url.parse()?;
         match members.iter_mut().find(|(existing, _)| existing == name) {
             Some((_, urls)) => urls.push(url),
@@ -105,17 +103,10 @@ mod tests {
         assert_eq!(url.bind_address().unwrap(), "[::1]:2379".parse::<SocketAddr>().unwrap());
         let localhost: Url = "http://localhost:1".parse().unwrap();
         assert_eq!(localhost.bind_address().unwrap(), "127.0.0.1:1".parse::<SocketAddr>().unwrap());
-        assert!(
-            "http://a.example:1"
-                .parse::<Url>()
-                .unwrap()
-                .bind_address()
-                .unwrap_err()
-                .to_string()
-                .contains("expected IP")
-        );
-        for bad in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
-            assert!(bad.parse::<Url>().is_err(), "{bad}");
+        let named_host: Url = "http://a.example:1".parse().unwrap();
+        assert!(named_host.bind_address().unwrap_err().to_string().contains("expected IP"));
+        for invalid_url in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
+            assert!(invalid_url.parse::<Url>().is_err(), "{invalid_url}");
         }
     }
 

@@ -8,17 +8,14 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use quorate_base::Index;
+use anyhow::{Context, Result};
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_doors::consul::default_node_name;
 use quorate_realms::Machine;
 use quorate_realms::catalog::Catalog;
 use quorate_realms::catalog::restore::CatalogImporter;
-use quorate_runtime as runtime;
-use quorate_runtime::config;
 
-use crate::tools::snapshot_chunks::SnapshotChunks;
+use crate::tools::config_file::ConfigArgs;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -27,34 +24,24 @@ pub struct Args {
     /// Import sessions, too. They keep their locks if their clients renew them in time.
     #[arg(long)]
     sessions: bool,
-    /// The node's configuration file.
-    #[arg(long)]
-    config: Option<PathBuf>,
     #[command(flatten)]
-    keys: config::Args,
+    node: ConfigArgs,
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let config = crate::tools::config_file::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
-    if config.members.len() > 1 && config.cluster.is_none() {
-        bail!("cluster: every founding member needs the same cluster id; pass --cluster");
-    }
+    let config = args.node.load()?;
     let mut servers: Vec<String> = config.members.iter().map(|(node, _)| default_node_name(*node)).collect();
     if servers.is_empty() {
         servers.push(default_node_name(config.node));
     }
-    let (catalog, importer) = read_snapshot(
-        &args.file,
-        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions),
-    )
-    .with_context(|| args.file.display().to_string())?;
-    let encoder = Machine::with_catalog(catalog).freeze(Index(1));
-    let cluster = runtime::import(&config, SnapshotChunks(encoder))?;
+    let importer = Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions);
+    let (catalog, importer) = read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
+    let ready_message = super::create_data_dir(&config, Machine::with_catalog(catalog))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));
     }
-    println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
+    println!("{ready_message}");
     Ok(())
 }
 
@@ -66,11 +53,7 @@ fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)>
     let mut file = File::open(path)?;
     let (mut reader, mut import) = (ArchiveReader::new(importer), CatalogImporter::default());
     let mut buf = vec![0; 64 << 10];
-    loop {
-        let length = file.read(&mut buf)?;
-        if length == 0 {
-            break;
-        }
+    while let length @ 1.. = file.read(&mut buf)? {
         reader.feed(&buf[..length])?;
         reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
     }

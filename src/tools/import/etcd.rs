@@ -10,8 +10,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
-use quorate_base::{ClusterId, Index};
+use anyhow::{Context, Result, bail};
+use quorate_base::ClusterId;
 use quorate_bolt::records::{self, Change};
 use quorate_bolt::{Database, Error, Source};
 use quorate_mover::{Spool, snapshot};
@@ -22,8 +22,8 @@ use quorate_runtime::config;
 use quorate_runtime::mover::{self, TempFile};
 use ring::hmac;
 
+use crate::tools::config_file::ConfigArgs;
 use crate::tools::etcd_client::EtcdClient;
-use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -38,14 +38,11 @@ pub struct Args {
     /// marked as compacted, which makes watchers read again.
     #[arg(long, default_value_t = 0, value_name = "N")]
     bump_revision: u64,
-    /// The node's configuration file.
-    #[arg(long)]
-    config: Option<PathBuf>,
     #[command(flatten)]
-    keys: config::Args,
+    node: ConfigArgs,
     /// For a node that will run as `quorate etcd`, pass that command's flags after `--` instead of the options above.
     #[arg(last = true, value_name = "ETCD'S FLAGS")]
-    flags: Vec<String>,
+    etcd_flags: Vec<String>,
 }
 
 struct DataFile {
@@ -73,47 +70,34 @@ struct ImportStats {
 
 pub fn run(mut args: Args) -> Result<()> {
     if !args.from.is_empty() {
-        args.keys.move_from = Some("etcd".into());
-        args.keys.move_servers = Some(args.from.clone());
+        args.node.flags.move_from = Some("etcd".into());
+        args.node.flags.move_servers = Some(args.from.clone());
     }
-    let cli_args = args.keys.clone();
-    let mut config = match &args.flags[..] {
-        [] => crate::tools::config_file::load_config(args.config.as_deref(), args.keys, config::Args::default())?,
+    let mut config = match &args.etcd_flags[..] {
+        [] => args.node.load()?,
         flags => crate::tools::etcd::build_config(flags)?,
     };
-    if config.members.len() > 1 && config.cluster.is_none() {
-        bail!("cluster: every founding member needs the same cluster id; pass --cluster");
-    }
     let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
-    let (kv, stats) = match &args.file {
+    let (kv, ImportStats { changes, leases, users }) = match &args.file {
         Some(file) => {
             read(file, args.bump_revision, cluster).with_context(|| format!("cannot import {}", file.display()))?
         }
-        None if config.members.len() > 1 => {
-            bail!(
-                "founding members must start from the same snapshot: import on one node alone and add the others with \
-                        `quorate member add`, or start an empty cluster and run `quorate move start`"
-            );
-        }
+        None if config.members.len() > 1 => bail!(
+            "founding members must start from the same snapshot: import on one node alone and add the others with \
+             `quorate member add`, or start an empty cluster and run `quorate move start`"
+        ),
         None => {
             // A configuration built from etcd's flags lacks `--from` and the `--move-*` flags, so in that case take them from the
             // command line.
-            let move_config = if args.flags.is_empty() { config.move_config.take() } else { cli_args.move_config()? };
+            let move_config =
+                if args.etcd_flags.is_empty() { config.move_config.take() } else { args.node.flags.move_config()? };
             let mut database = fetch(&move_config.context("--from names no server")?, &config.data_dir)?;
             import_database(&mut database, args.bump_revision, cluster).context("the snapshot")?
         }
     };
     let revision = kv.revision();
-    let encoder = Machine::with_kv(kv).freeze(Index(1));
-    let cluster = runtime::import(&config, SnapshotChunks(encoder))?;
-    println!(
-        "{} changes up to revision {revision}, {} leases and {} users; node {} of cluster {cluster} can start in {}",
-        stats.changes,
-        stats.leases,
-        stats.users,
-        config.node,
-        config.data_dir.display()
-    );
+    let ready_message = super::create_data_dir(&config, Machine::with_kv(kv))?;
+    println!("{changes} changes up to revision {revision}, {leases} leases and {users} users; {ready_message}");
     Ok(())
 }
 
@@ -122,17 +106,13 @@ fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<T
     let data_dir = std::path::absolute(data_dir).with_context(|| data_dir.display().to_string())?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
     let context = || format!("cannot write a temporary file in {}", dir.display());
-    let user = move_config.user_file.as_deref().map(mover::read_user).transpose().map_err(|error| anyhow!(error))?;
+    let user = move_config.user_file.as_deref().map(mover::read_user).transpose()?;
+    let user = user.as_ref().map(|(name, password)| (&name[..], &password[..]));
     let mut failures = Vec::new();
     for server in &move_config.source.servers {
-        let tls = move_config.tls.as_ref().filter(|_| server.is_tls);
-        let tls = tls.map(|(ca, client_cert)| {
-            (ca.as_path(), client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())))
-        });
         let mut file = TempFile::new(dir).with_context(context)?;
-        let result =
-            EtcdClient::connect(&server.address, tls, user.as_ref().map(|(name, password)| (&name[..], &password[..])))
-                .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(context)));
+        let client = EtcdClient::connect(&server.address, move_config.tls_files().filter(|_| server.is_tls), user);
+        let result = client.and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(context)));
         match result {
             Ok(_) => return Database::open(file).with_context(|| server.url().to_string()),
             Err(error) => failures.push(format!("{error:#}")),
@@ -194,7 +174,7 @@ fn import_database<S: Source>(
     }
     users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
     import.set_auth(users, secret.finish()).map_err(|_| Error::TooLong("the name of a user or role".into()))?;
-    let compacted =
+    let compact_revision =
         if revision_bump > 0 { last_revision + revision_bump } else { snapshot::read_compact_revision(database)? };
-    Ok((import.finish(last_revision + revision_bump, compacted), stats))
+    Ok((import.finish(last_revision + revision_bump, compact_revision), stats))
 }

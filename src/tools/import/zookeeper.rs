@@ -7,15 +7,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_base::Index;
 use quorate_realms::Machine;
 use quorate_realms::tree::import::log::{LogItem, LogReader};
 use quorate_realms::tree::import::{ImportState, snapshot};
-use quorate_runtime as runtime;
-use quorate_runtime::config;
 
-use crate::tools::snapshot_chunks::SnapshotChunks;
-use crate::tools::zoo_cfg;
+use crate::tools::zoo_cfg::ZooCfgArgs;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -28,14 +24,8 @@ pub struct Args {
     sessions: SessionPolicy,
     #[command(flatten)]
     overrides: Overrides,
-    /// The node's configuration file.
-    #[arg(long)]
-    config: Option<PathBuf>,
-    /// The server's configuration, for settings that neither the flags nor --config give.
-    #[arg(long)]
-    zoo_cfg: Option<PathBuf>,
     #[command(flatten)]
-    keys: config::Args,
+    node: ZooCfgArgs,
 }
 
 #[derive(Clone, Copy, Default, clap::Args)]
@@ -55,12 +45,9 @@ pub enum SessionPolicy {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let (config, _) = zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, true)?;
+    let (config, _) = args.node.load(true)?;
     if config.learners.contains(&config.node) {
         bail!("an observer receives everything from the others: make its directory by `quorate format`");
-    }
-    if config.members.len() > 1 && config.cluster.is_none() {
-        bail!("cluster: every founding member needs the same cluster id; pass --cluster");
     }
     let log_dir = args.datalogdir.as_deref().unwrap_or(&args.datadir);
     let mut state = read(&args.datadir, log_dir, args.overrides, |line| eprintln!("{line}"))?;
@@ -70,13 +57,8 @@ pub fn run(args: Args) -> Result<()> {
     }
     let (nodes, sessions, zxid) = (state.nodes.len(), state.sessions.len(), state.zxid);
     let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
-    let encoder = Machine::with_tree(tree).freeze(Index(1));
-    let cluster = runtime::import(&config, SnapshotChunks(encoder))?;
-    println!(
-        "{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; node {} of cluster {cluster} can start in {}",
-        config.node,
-        config.data_dir.display()
-    );
+    let ready_message = super::create_data_dir(&config, Machine::with_tree(tree))?;
+    println!("{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; {ready_message}");
     Ok(())
 }
 
@@ -92,13 +74,11 @@ pub fn read(
     let mut state = match newest_snapshot(&data_dir, &mut warn)? {
         Some(state) => state,
         None if overrides.trust_empty => ImportState::empty(),
-        None => {
-            bail!(
-                "{}: no finished snapshot is there; pass the directory that dataDir names, or --trust-empty if \
-                 the server never took one",
-                data_dir.display()
-            );
-        }
+        None => bail!(
+            "{}: no finished snapshot is there; pass the directory that dataDir names, or --trust-empty if the server never \
+             took one",
+            data_dir.display()
+        ),
     };
     let start = state.zxid;
     let files = files_by_zxid(&log_dir, "log.")?;
@@ -129,18 +109,15 @@ fn replay(
     let Some(mut log) = LogReader::open(&bytes).with_context(context)? else { return Ok(()) };
     loop {
         let offset = log.offset();
+        let location = || format!("{}: offset {offset}", path.display());
         match log.next_item().with_context(context)? {
             LogItem::Entry(entry) => {
                 // Within a ZooKeeper epoch (the high 32 bits), zxids are consecutive and count from 1. A higher zxid than
                 // expected therefore means that transactions are missing.
                 let expected = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
                 if entry.zxid > expected {
-                    let gap = format!(
-                        "{}: offset {offset}: zxid 0x{:x} follows 0x{:x}; the transactions in between are missing",
-                        path.display(),
-                        entry.zxid,
-                        state.zxid
-                    );
+                    let gap = format!("{}: zxid 0x{:x} follows 0x{:x}", location(), entry.zxid, state.zxid);
+                    let gap = gap + "; the transactions in between are missing";
                     if !overrides.allow_gaps {
                         bail!("{gap}; use another server's data, or pass --allow-gaps");
                     }
@@ -150,16 +127,13 @@ fn replay(
             }
             LogItem::End => return Ok(()),
             LogItem::Torn if is_last => {
-                warn(format!("{}: offset {offset}: the last entry was not finished", path.display()));
+                warn(format!("{}: the last entry was not finished", location()));
                 return Ok(());
             }
-            LogItem::Torn => {
-                bail!(
-                    "{}: offset {offset}: an entry was not finished, and later files follow; take the data of \
-                     another server of the ensemble",
-                    path.display()
-                );
-            }
+            LogItem::Torn => bail!(
+                "{}: an entry was not finished, and later files follow; take the data of another server of the ensemble",
+                location()
+            ),
         }
     }
 }

@@ -8,6 +8,12 @@ use serde_json::json;
 
 use super::{OutputFormat, parse_lease_id, print_line};
 
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    pub action: Lease,
+}
+
 #[derive(clap::Subcommand)]
 pub enum Lease {
     /// Grant a lease, and print its id.
@@ -36,11 +42,8 @@ impl Lease {
         match *self {
             Lease::Grant { seconds } => {
                 let (lease, granted_s) = client.grant(Grant { lease: 0, ttl_s: seconds })?;
-                print_result(
-                    format,
-                    &format!("{lease:x}"),
-                    &json!({ "lease": format!("{lease:x}"), "seconds": granted_s }),
-                )?;
+                let id = format!("{lease:x}");
+                print_result(format, &id, &json!({ "lease": id, "seconds": granted_s }))?;
             }
             Lease::Renew { lease } => {
                 let remaining_ms = client.keep_alive(lease)?.remaining_ms;
@@ -51,11 +54,8 @@ impl Lease {
                 let keys: Vec<_> = info.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
                 let mut text = format!("{:.1} of {} s left", info.remaining_ms as f64 / 1e3, info.granted_s);
                 keys.iter().for_each(|key| text += &format!("\n{key}"));
-                print_result(
-                    format,
-                    &text,
-                    &json!({ "left_ms": info.remaining_ms, "seconds": info.granted_s, "keys": keys }),
-                )?;
+                let object = json!({ "left_ms": info.remaining_ms, "seconds": info.granted_s, "keys": keys });
+                print_result(format, &text, &object)?;
             }
             Lease::Revoke { lease } => {
                 let deleted = client.revoke(lease)?;

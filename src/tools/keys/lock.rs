@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::{ConnectArgs, prefix_end};
+use crate::tools::signals;
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -26,29 +27,26 @@ pub struct Lock {
 
 impl Lock {
     pub fn run(&self, servers: &ConnectArgs) -> Result<ExitCode> {
-        let stopped = Arc::new(AtomicBool::new(false));
-        for signal in [SIGINT, SIGTERM] {
-            signal_hook::flag::register(signal, stopped.clone())?;
-        }
+        let stop_requested = signals::register_flag(&[SIGINT, SIGTERM])?;
         let ttl = Duration::from_secs(self.ttl);
         let mut client = Client::connect(servers.config()?.timeout(ttl / 4))?;
         let renewed_at = Instant::now();
         let (lease, _) = client.grant(Grant { lease: 0, ttl_s: self.ttl })?;
-        let result = LockSession { client: &mut client, lease, ttl, renewed_at, stopped }.run(self);
+        let result = LockSession { client: &mut client, lease, ttl, renewed_at, stop_requested }.run(self);
         // Release the lock now, so that the next holder need not wait for the lease to expire.
         let _ = client.revoke(lease);
         result
     }
 }
 
-/// The lease that backs a lock. It is renewed while waiting for the lock and while the command runs.
+/// The lease that backs a lock. The session renews the lease while it waits for the lock and while the command runs.
 struct LockSession<'a> {
     client: &'a mut Client,
     lease: u64,
     ttl: Duration,
     /// A lower bound for the time of the lease's last renewal.
     renewed_at: Instant,
-    stopped: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -69,16 +67,14 @@ impl LockSession<'_> {
                 return Ok(status.code().map_or(ExitCode::FAILURE, |code| (code as u8).into()));
             }
             let is_lock_lost = !self.keep_alive();
-            if !is_signalled && (is_lock_lost || self.stopped.load(Ordering::Relaxed)) {
+            if !is_signalled && (is_lock_lost || self.stop_requested.load(Ordering::Relaxed)) {
                 is_signalled = true;
                 kill_process(Pid::from_child(&child), Signal::TERM).ok();
             }
             if is_lock_lost {
                 child.wait()?;
-                bail!(
-                    "no server responded for {:?}: the lock is lost, and the command was stopped",
-                    self.renewed_at.elapsed()
-                );
+                let elapsed = self.renewed_at.elapsed();
+                bail!("no server responded for {elapsed:?}: the lock is lost, and the command was stopped");
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -90,16 +86,11 @@ impl LockSession<'_> {
         let own_key = format!("{name}/{:x}", self.lease).into_bytes();
         let (created, _) = self.client.put_with(Put { key: own_key, lease: self.lease, ..Put::default() })?;
         let end = prefix_end(&prefix);
+        let older_keys =
+            Range { key: prefix, end, max_create: created - 1, flags: flag::KEYS_ONLY, ..Range::default() };
         loop {
             // Watch only the immediate predecessor in the queue.
-            let range = Range {
-                key: prefix.clone(),
-                end: end.clone(),
-                max_create: created - 1,
-                flags: flag::KEYS_ONLY,
-                ..Range::default()
-            };
-            let waiters = self.client.range(range)?;
+            let waiters = self.client.range(older_keys.clone())?;
             let Some(predecessor) = waiters.kvs.into_iter().max_by_key(|kv| kv.created) else {
                 return Ok(Some(created));
             };
@@ -107,7 +98,7 @@ impl LockSession<'_> {
                 HistoryQuery { key: predecessor.key, revision: waiters.revision + 1, ..HistoryQuery::default() };
             let watch = self.client.watch(query)?;
             loop {
-                if self.stopped.load(Ordering::Relaxed) {
+                if self.stop_requested.load(Ordering::Relaxed) {
                     return Ok(None);
                 }
                 if !self.keep_alive() {

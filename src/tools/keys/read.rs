@@ -14,13 +14,13 @@ use super::{EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, print_line};
 pub struct Get {
     key: String,
     /// Print the value at this revision.
-    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
-    at: u64,
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    rev: u64,
 }
 
 impl Get {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
-        let range = Range { key: self.key.clone().into(), revision: self.at, ..Range::default() };
+        let range = Range { key: self.key.clone().into(), revision: self.rev, ..Range::default() };
         let Some(kv) = client.range_once(&range)?.kvs.pop() else { return Ok(EXIT_NO_MATCH.into()) };
         match format.json {
             true => print_line(kv_to_json(&kv, true).to_string().as_bytes())?,
@@ -42,8 +42,8 @@ pub struct Ls {
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "KEYS")]
     limit: u32,
     /// List the keys at this revision.
-    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
-    at: u64,
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    rev: u64,
 }
 
 impl Ls {
@@ -51,7 +51,7 @@ impl Ls {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.prefix, true);
         let flags = if self.values { 0 } else { flag::KEYS_ONLY };
-        let mut range = Range { key, end, revision: self.at, limit: self.limit, flags, ..Range::default() };
+        let mut range = Range { key, end, revision: self.rev, limit: self.limit, flags, ..Range::default() };
         loop {
             let page = client.range_once(&range)?;
             for kv in &page.kvs {
@@ -81,8 +81,8 @@ pub struct Watch {
     #[arg(long)]
     prefix: bool,
     /// Start at this revision, which may be in the past.
-    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
-    from: u64,
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    rev: u64,
     /// Exit after this many changes.
     #[arg(long, value_name = "CHANGES", default_value_t = 0, hide_default_value = true)]
     count: u64,
@@ -91,14 +91,14 @@ pub struct Watch {
 impl Watch {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.key, self.prefix);
-        let watch = client.watch(HistoryQuery { key, end, revision: self.from, ..HistoryQuery::default() })?;
-        let mut printed = 0;
+        let watch = client.watch(HistoryQuery { key, end, revision: self.rev, ..HistoryQuery::default() })?;
+        let mut change_count = 0;
         loop {
             let Some(batch) = client.next_changes(watch, Duration::from_secs(60))? else { continue };
             for change in &batch.changes {
                 print_change(change, format)?;
-                printed += 1;
-                if printed == self.count {
+                change_count += 1;
+                if change_count == self.count {
                     return Ok(ExitCode::SUCCESS);
                 }
             }

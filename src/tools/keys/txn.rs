@@ -18,6 +18,9 @@ pub const INPUT_HELP: &str = r#"Each part may be left out:
 `is` is =, !=, < or >. A condition tests a key's value, its version (0: there is none), or the revision at which it was
 `created` or `modified`. Prints a line for each step that was taken; exit status 3 if a condition did not hold."#;
 
+#[derive(clap::Args)]
+pub struct Args {}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TxnInput {
@@ -146,10 +149,9 @@ mod tests {
 
     #[test]
     fn a_transaction_is_read_from_json() {
-        let txn = parse_txn(
-            r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#,
-        )
-        .unwrap();
+        let input =
+            r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#;
+        let txn = parse_txn(input).unwrap();
         let node = &txn.nodes[0];
         assert_eq!((node.compares[0].op, &node.compares[0].target), (CompareOp::Less, &Target::Version(2)));
         assert!(matches!(&node.then[..], [Step::Put(_), Step::Delete(delete)] if delete.end == b"b0"));

@@ -27,8 +27,8 @@ pub struct BackupArgs {
     to_command: Option<String>,
     /// Make a backup at this interval, such as 1h or 30m, until stopped. A failed backup is retried soon, from another member if
     /// necessary [default: make one backup, and exit]
-    #[arg(long = "interval", value_name = "SPAN", conflicts_with = "file", value_parser = parse_duration)]
-    every: Option<Nanos>,
+    #[arg(long, value_name = "SPAN", conflicts_with = "file", value_parser = parse_duration)]
+    interval: Option<Nanos>,
     /// Number of this cluster's backups to keep in the folder. The oldest is removed once the new one has been verified [default:
     /// all]
     #[arg(long, value_name = "COUNT", requires = "to", value_parser = clap::value_parser!(u32).range(1..))]
@@ -42,15 +42,15 @@ const TEMP_FILE: &str = "quorate.part";
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 impl BackupArgs {
-    pub fn run(&self, existing: bool, mut nodes: AdminTargets) -> Result<()> {
-        let Some(Nanos(interval)) = self.every else { return self.run_once(existing, &nodes) };
+    pub fn run(&self, allow_stale: bool, mut nodes: AdminTargets) -> Result<()> {
+        let Some(Nanos(interval)) = self.interval else { return self.run_once(allow_stale, &nodes) };
         let interval = Duration::from_nanos(interval);
         loop {
             let started_at = Instant::now();
             // Discover the other members' admin addresses for later failover. Errors are ignored here, because the backup reports
             // them.
             let _ = nodes.overview();
-            let wait = match self.run_once(existing, &nodes) {
+            let wait = match self.run_once(allow_stale, &nodes) {
                 Ok(()) => interval.saturating_sub(started_at.elapsed()),
                 Err(error) => {
                     let retry_delay = (interval / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
@@ -62,35 +62,35 @@ impl BackupArgs {
         }
     }
 
-    fn run_once(&self, existing: bool, nodes: &AdminTargets) -> Result<()> {
+    fn run_once(&self, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
         match (&self.to, &self.to_command) {
-            (Some(folder), _) => self.save_to_dir(folder, existing, nodes),
+            (Some(dir), _) => self.save_to_dir(dir, allow_stale, nodes),
             (None, Some(command)) => {
-                // Only this user may read the folder: it contains all data of the cluster for a moment.
-                let folder = std::env::temp_dir().join(format!("quorate-{:016x}", runtime::random()));
-                let context = || format!("cannot use the folder {}", folder.display());
-                DirBuilder::new().mode(0o700).create(&folder).with_context(context)?;
-                let result = pipe_to_command(command, &folder.join(TEMP_FILE), existing, nodes);
-                fs::remove_dir_all(&folder).with_context(context)?;
+                // Only this user may read the directory, because it briefly holds all data of the cluster.
+                let dir = std::env::temp_dir().join(format!("quorate-{:016x}", runtime::random()));
+                let context = || format!("cannot use the folder {}", dir.display());
+                DirBuilder::new().mode(0o700).create(&dir).with_context(context)?;
+                let result = pipe_to_command(command, &dir.join(TEMP_FILE), allow_stale, nodes);
+                fs::remove_dir_all(&dir).with_context(context)?;
                 result
             }
             (None, None) => bail!("no destination; name a file, or a folder with --to"),
         }
     }
 
-    fn save_to_dir(&self, folder: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
-        let context = || format!("cannot use the folder {}", folder.display());
-        DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(context)?;
-        let temp_path = folder.join(TEMP_FILE);
-        let (trailer, source) = save::download(&temp_path, existing, nodes)?;
-        let path = folder.join(backup_name(&trailer, runtime::wall_ms()));
+    fn save_to_dir(&self, dir: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
+        let context = || format!("cannot use the folder {}", dir.display());
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(context)?;
+        let temp_path = dir.join(TEMP_FILE);
+        let (trailer, source) = save::download(&temp_path, allow_stale, nodes)?;
+        let path = dir.join(backup_name(&trailer, runtime::wall_ms()));
         save::publish(&temp_path, &path).with_context(context)?;
         println!("{}", save::summary(&path, &trailer, &source));
         if let Some(keep) = self.keep {
-            for old in expired_backups(folder, &name_prefix(&trailer), keep as usize).with_context(context)? {
+            for old_backup in expired_backups(dir, &name_prefix(&trailer), keep as usize).with_context(context)? {
                 // A failure here does not affect the new backup.
-                if let Err(error) = fs::remove_file(&old) {
-                    eprintln!("quorate: cannot remove an old backup: {}: {error}", old.display());
+                if let Err(error) = fs::remove_file(&old_backup) {
+                    eprintln!("quorate: cannot remove an old backup: {}: {error}", old_backup.display());
                 }
             }
         }
@@ -98,19 +98,18 @@ impl BackupArgs {
     }
 }
 
-fn pipe_to_command(command: &str, temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
-    let (trailer, source) = save::download(temp_path, existing, nodes)?;
+fn pipe_to_command(command: &str, temp_path: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
+    let (trailer, source) = save::download(temp_path, allow_stale, nodes)?;
     let name = backup_name(&trailer, runtime::wall_ms());
     let input = File::open(temp_path).with_context(|| temp_path.display().to_string())?;
     let mut shell = Command::new("sh");
     let result = shell.args(["-c", command]).env("QUORATE_BACKUP", &name).stdin(input).status();
-    match result.context("sh")? {
-        status if status.success() => {
-            println!("{}", save::summary(Path::new(&name), &trailer, &source));
-            Ok(())
-        }
-        status => bail!("`{command}` failed for {name}: {status}"),
+    let status = result.context("sh")?;
+    if !status.success() {
+        bail!("`{command}` failed for {name}: {status}");
     }
+    println!("{}", save::summary(Path::new(&name), &trailer, &source));
+    Ok(())
 }
 
 /// Returns the file name prefix of one cluster's backups. The prefix keeps `--keep` from removing the backups of other clusters.
@@ -125,12 +124,12 @@ fn backup_name(trailer: &Trailer, now_ms: u64) -> String {
 }
 
 /// Returns all backups whose names start with `prefix`, except the newest `keep`.
-fn expired_backups(folder: &Path, prefix: &str, keep: usize) -> io::Result<Vec<PathBuf>> {
-    let names = fs::read_dir(folder)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+fn expired_backups(dir: &Path, prefix: &str, keep: usize) -> io::Result<Vec<PathBuf>> {
+    let names = fs::read_dir(dir)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut names: Vec<String> = names.filter(|name| name.starts_with(prefix) && name.ends_with(".snapshot")).collect();
     names.sort_unstable();
     names.truncate(names.len().saturating_sub(keep));
-    Ok(names.iter().map(|name| folder.join(name)).collect())
+    Ok(names.iter().map(|name| dir.join(name)).collect())
 }
 
 #[cfg(test)]
@@ -141,7 +140,7 @@ mod tests {
 
     #[test]
     fn only_the_oldest_backups_of_the_same_cluster_are_removed() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let trailer = |cluster: u128, index: u64| Trailer {
             cluster: ClusterId(cluster << 96),
             index: Index(index),
@@ -154,13 +153,13 @@ mod tests {
         let hour = 3_600_000;
         let names = [(1, 9, 0), (1, 10, 1), (1, 11, 2), (2, 5, 0)].map(|(cluster, index, hours)| {
             let name = backup_name(&trailer(cluster, index), 1_798_761_599_250 + hours * hour);
-            fs::write(folder.path().join(&name), "").unwrap();
+            fs::write(dir.path().join(&name), "").unwrap();
             name
         });
         assert_eq!(names[0], "quorate-00000001-20261231T235959Z-9.snapshot");
-        fs::write(folder.path().join("quorate-00000001-notes"), "").unwrap();
-        let expired = expired_backups(folder.path(), &name_prefix(&trailer(1, 0)), 2).unwrap();
-        assert_eq!(expired, [folder.path().join(&names[0])]);
-        assert!(expired_backups(folder.path(), &name_prefix(&trailer(1, 0)), 3).unwrap().is_empty());
+        fs::write(dir.path().join("quorate-00000001-notes"), "").unwrap();
+        let expired = expired_backups(dir.path(), &name_prefix(&trailer(1, 0)), 2).unwrap();
+        assert_eq!(expired, [dir.path().join(&names[0])]);
+        assert!(expired_backups(dir.path(), &name_prefix(&trailer(1, 0)), 3).unwrap().is_empty());
     }
 }

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, Index};
 use quorate_journal::message::Base;
@@ -19,8 +19,8 @@ use quorate_runtime::{DataDir, FileDisk};
 use quorate_state::Command;
 use quorate_wire::date;
 
-use super::publish;
 use super::standalone::{self, StandaloneFile};
+use super::{publish, temp_path_for};
 use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
@@ -60,7 +60,7 @@ pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    ensure!(!args.to.exists(), "{}: the file already exists; name another one", args.to.display());
+    let temp_path = temp_path_for(&args.to)?;
     let initial = args.file.as_ref().map(|file| {
         let (_, verified, machine) = standalone::load(file)?;
         let base = snapshot::decode_seal(&verified.seal)
@@ -77,7 +77,6 @@ pub fn run(args: &Args) -> Result<()> {
     let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial.map_or_else(load_from_dir, Ok)?);
     let last = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir)?;
 
-    let temp_path = args.to.with_added_extension("part");
     let chunks = SnapshotChunks(machine.freeze(last.base.index));
     let write = || {
         let mut standalone = StandaloneFile::create_empty(&temp_path, last.base.index)?;
@@ -115,15 +114,10 @@ fn newest_state(
         None => true,
     };
     let mut error = anyhow!("it has no checkpoint or snapshot that is early enough; name a snapshot to start from");
-    let indexes = recovery
-        .snapshots
-        .iter()
-        .rev()
-        .filter(|index| is_within_target(**index) && **index <= recovery.log.last_index());
+    let is_usable = |index: &&Index| is_within_target(**index) && **index <= recovery.log.last_index();
+    let indexes = recovery.snapshots.iter().rev().filter(is_usable);
     for file in indexes.flat_map(|index| [File::Snapshot(*index), File::AltSnapshot(*index)]) {
-        let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else {
-            continue;
-        };
+        let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else { continue };
         let loaded = match root {
             Some(root) => checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
                 .with_context(|| format!("cannot load {file}")),
@@ -131,7 +125,7 @@ fn newest_state(
         };
         match loaded {
             Ok(machine) => return Ok((base, machine)),
-            Err(damage) => error = damage,
+            Err(load_error) => error = load_error,
         }
     }
     if recovery.log.first_index() <= Index(1) { Ok((Base::default(), Machine::new())) } else { Err(error) }
@@ -201,15 +195,15 @@ fn replay(
 }
 
 fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch> {
-    let damaged = || {
+    let damage_error = || {
         anyhow!("batch {index} is damaged: take another member's log, or end before it, by --until {}", index.prev())
     };
     let slot = recovery.log.slot(index).filter(|slot| slot.is_present());
-    let header = slot.and_then(|slot| slot.header).ok_or_else(damaged)?;
-    let location = recovery.log.location(index).ok_or_else(damaged)?;
+    let header = slot.and_then(|slot| slot.header).ok_or_else(damage_error)?;
+    let location = recovery.log.location(index).ok_or_else(damage_error)?;
     let mut bytes = BlockMut::zeroed(snapshot::round_up_to_page(header.length.into()) as usize);
     disk.read(File::Segment(location.file), location.body_offset(), bytes.bytes_mut())?;
-    Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize])).map_err(|_| damaged())
+    Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize])).map_err(|_| damage_error())
 }
 
 /// Applies a batch exactly as a node does. All inputs, including the time, come from the batch.

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -19,11 +19,16 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may take to write and verify its snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Saves a snapshot in a file that must not exist.
-pub fn save_to_file(path: &Path, existing: bool, nodes: &AdminTargets) -> Result<()> {
+/// Returns the name under which the output file `path` is written until it is complete. Fails if `path` exists.
+pub fn temp_path_for(path: &Path) -> Result<PathBuf> {
     ensure!(!path.exists(), "{}: the file already exists; name another one", path.display());
-    let temp_path = path.with_added_extension("part");
-    let (trailer, source) = download(&temp_path, existing, nodes)?;
+    Ok(path.with_added_extension("part"))
+}
+
+/// Saves a snapshot in a file that must not exist.
+pub fn save_to_file(path: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
+    let temp_path = temp_path_for(path)?;
+    let (trailer, source) = download(&temp_path, allow_stale, nodes)?;
     publish(&temp_path, path).with_context(|| format!("cannot write {}", path.display()))?;
     println!("{}", summary(path, &trailer, &source));
     Ok(())
@@ -34,25 +39,23 @@ pub fn summary(path: &Path, trailer: &Trailer, source: &AdminEndpoint) -> String
     format!("{}: cluster {cluster}, batch {index}, {length} bytes, from {}", path.display(), source.address)
 }
 
-/// Downloads a snapshot to `temp_path` and verifies it. Unless `existing` is set, the cluster first takes a new one. Returns the
+/// Downloads a snapshot to `temp_path` and verifies it. Unless `allow_stale` is set, the cluster first takes a new one. Returns the
 /// file's trailer and the node that sent it. Removes the file on failure.
-pub fn download(temp_path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint)> {
-    let source = if existing { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
-    let trailer = fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path)).inspect_err(|_| {
-        let _ = std::fs::remove_file(temp_path);
-    })?;
-    Ok((trailer, source))
+pub fn download(temp_path: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint)> {
+    let source = if allow_stale { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
+    let trailer = fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path));
+    Ok((trailer.inspect_err(|_| drop(std::fs::remove_file(temp_path)))?, source))
 }
 
 /// Atomically renames a complete, synced file to its final name, and syncs the directory.
 pub fn publish(temp_path: &Path, path: &Path) -> std::io::Result<()> {
     std::fs::rename(temp_path, path)?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder)?.sync_all()
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(dir)?.sync_all()
 }
 
-/// Has the leader append a snapshot marker to the log, and returns the first node with a snapshot or checkpoint at or after it.
-/// The wait is needed because an older release can send only a snapshot that it has already written.
+/// Asks the leader to append a snapshot marker to the log. Returns the first node with a snapshot or checkpoint at or after that
+/// marker. The wait is needed because an older release can send only a snapshot that it has already written.
 fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
     // A follower forwards the request to the leader. Older releases do not, so fall back to contacting the leader directly.
     let request_snapshot = || {
@@ -99,6 +102,6 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
         out.write_all(&buf[..length]).with_context(context)?;
     }
     out.sync_all().with_context(context)?;
-    // Drops the cached pages, so that the check reads the file from the disk.
+    // Drop the cached pages, so that the verification reads the file from the disk.
     fadvise(&out, 0, None, Advice::DontNeed).with_context(context)
 }

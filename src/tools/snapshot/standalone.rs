@@ -15,7 +15,7 @@ use quorate_state::snapshot::{Loader, SnapshotError};
 use crate::tools::private_file;
 
 pub struct StandaloneFile {
-    pub path: PathBuf,
+    path: PathBuf,
     file: File,
     index: Index,
 }
@@ -80,12 +80,10 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
     result.transpose().with_context(context)?;
     match Trailer::decode(&last_page) {
         Ok(Some(trailer)) => Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer)),
-        Ok(None) => {
-            bail!(
-                "{}: not a complete snapshot: it has no trailer; it was truncated, or is another kind of file",
-                path.display()
-            )
-        }
+        Ok(None) => bail!(
+            "{}: not a complete snapshot: it has no trailer; it was truncated, or is another kind of file",
+            path.display()
+        ),
         Err((version, writer)) => {
             bail!("{}: this build does not read its format, {version}; use `snapshot` of {writer}", path.display())
         }

@@ -23,7 +23,7 @@ pub struct Ensemble {
     pub observers: Vec<NodeId>,
     /// The address on which this server listens for its peers.
     pub listen: SocketAddr,
-    /// `sslQuorum` is set, so the servers must use TLS between each other.
+    /// Whether `sslQuorum` is set, which requires TLS between the servers.
     pub requires_tls: bool,
     pub quorum_tls: Option<tls::TlsOptions>,
 }

@@ -1,3 +1,5 @@
+//! Tests the conversion of `zoo.cfg` files.
+
 use quorate_base::NodeId;
 use quorate_base::ports::Listener;
 
@@ -34,10 +36,8 @@ fn an_ensembles_configuration_is_read() {
     let zk = &args.doors.zk;
     assert_eq!((zk.zk, zk.zk_reconfig), (Some("127.0.0.1:2181".parse().unwrap()), Some(true)));
     assert_eq!(zk.zk_timeout_ms, Some(vec![4000, 40_000]));
-    assert_eq!(
-        (zk.zk_max_conns_per_address, &zk.zk_four_letter_words),
-        (Some(0), &Some(vec!["srvr".into(), "mntr".into()]))
-    );
+    assert_eq!(zk.zk_max_conns_per_address, Some(0));
+    assert_eq!(zk.zk_four_letter_words, Some(vec!["srvr".into(), "mntr".into()]));
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     let ensemble = ensemble.unwrap();
     assert_eq!(ensemble.members, [(NodeId(1), "zk1:2888".into()), (NodeId(2), "zk2:2888".into())]);

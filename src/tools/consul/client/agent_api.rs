@@ -53,9 +53,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
         },
         // Servers trust an agent's status updates for probed checks, so the agent must not forward such updates from clients.
         "check" => match argument.split_once('/').filter(|(_, id)| lock(&agent.registry).is_probed(id)) {
-            Some((_, id)) => {
-                return Err(ApiError::new(500, format!("CheckID {id:?} does not have associated TTL")));
-            }
+            Some((_, id)) => return Err(ApiError::new(500, format!("CheckID {id:?} does not have associated TTL"))),
             None => return Ok(None),
         },
         _ => return Ok(None),
@@ -97,10 +95,8 @@ fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Resul
     }
     // Reject the `node` parameter, because it would make the server authorize the change for another node.
     if request.param("node").is_some() {
-        return Err(ApiError::new(
-            400,
-            "an agent has only the services and checks of its own node; omit the parameter node",
-        ));
+        let message = "an agent has only the services and checks of its own node; omit the parameter node";
+        return Err(ApiError::new(400, message));
     }
     let change_lock = lock(&agent.change_lock);
     let has_target = lock(&agent.registry).has_target(&change);

@@ -32,26 +32,24 @@ impl<T: Clone> Cache<T> {
     /// Stores a value of size `bytes`. An entry larger than a quarter of `BYTES_MAX` is not cached.
     pub fn put(&self, key: String, value: T, bytes: usize) {
         let bytes = bytes + key.len() + ENTRY_BYTES;
-        let ([new, old], used) = &mut *lock(&self.0);
+        let ([new, old], new_bytes) = &mut *lock(&self.0);
         old.remove(&key);
-        *used -= new.remove(&key).map_or(0, |entry| entry.bytes);
+        *new_bytes -= new.remove(&key).map_or(0, |entry| entry.bytes);
         if bytes > BYTES_MAX / 4 {
             return;
         }
-        if *used + bytes > BYTES_MAX {
+        if *new_bytes + bytes > BYTES_MAX {
             *old = std::mem::take(new);
-            *used = 0;
+            *new_bytes = 0;
         }
-        *used += bytes;
+        *new_bytes += bytes;
         new.insert(key, Entry { value, bytes, stored_at: Instant::now() });
     }
 
     /// Returns the value and its age.
     pub fn get(&self, key: &str) -> Option<(T, Duration)> {
-        lock(&self.0)
-            .0
-            .iter()
-            .find_map(|generation| generation.get(key))
-            .map(|entry| (entry.value.clone(), entry.stored_at.elapsed()))
+        let (generations, _) = &*lock(&self.0);
+        let entry = generations.iter().find_map(|generation| generation.get(key))?;
+        Some((entry.value.clone(), entry.stored_at.elapsed()))
     }
 }

@@ -33,7 +33,7 @@ pub struct AgentConfig {
     pub has_acl: bool,
     pub default_token: String,
     pub agent_token: String,
-    /// Clients may register script checks.
+    /// Whether clients may register script checks.
     pub allows_scripts: bool,
     pub leaves_on_terminate: bool,
     pub leaves_on_interrupt: bool,
@@ -66,10 +66,9 @@ impl AgentConfig {
             warnings.push("dns_config has no effect on a client agent: set it on the servers".into());
         }
         let http = settings.listen_address(&settings.http_addr, settings.http_port)?.address();
-        let public_address = http.filter(|addr| !addr.ip().is_loopback() && !settings.has_acl);
-        warnings.extend(
-            public_address.map(|addr| format!("any client that reaches {addr} can read and change everything")),
-        );
+        if let Some(address) = http.filter(|address| !address.ip().is_loopback() && !settings.has_acl) {
+            warnings.push(format!("any client that reaches {address} can read and change everything"));
+        }
         let tls = settings.tls.server_tls_setting.map(|key| {
             let files = &settings.tls.defaults;
             if files.ca.is_empty() {
@@ -104,6 +103,7 @@ impl AgentConfig {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
             bail!("node_name: {name:?} is not a name of printable ASCII characters");
         }
+        let invalid_level = |_| anyhow!("log_level: {:?} is not a level", settings.raw_log_level);
         Ok(AgentConfig {
             name,
             id: settings.id.clone(),
@@ -119,10 +119,7 @@ impl AgentConfig {
             leaves_on_terminate: settings.leaves_on_terminate,
             leaves_on_interrupt: !settings.skip_leave_on_interrupt,
             definitions: settings.definitions.iter().map(parse_definition).collect::<Result<_, _>>()?,
-            log_level: settings
-                .log_level()
-                .parse()
-                .map_err(|_| anyhow!("log_level: {:?} is not a level", settings.raw_log_level))?,
+            log_level: settings.log_level().parse().map_err(invalid_level)?,
             warnings,
             data_dir: settings.data_dir.into(),
             meta: settings.meta,

@@ -1,7 +1,7 @@
 //! One HTTP connection to a server.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,12 +62,7 @@ pub struct Connection {
 impl Connection {
     /// Connects to a server. `tls` holds the client configuration and the name that the server's certificate must contain.
     pub fn dial(host: &str, port: u16, tls: Option<&(Arc<ClientConfig>, String)>) -> io::Result<Connection> {
-        let mut result = Err(io::Error::other("the name has no address"));
-        for address in (host, port).to_socket_addrs()? {
-            result = result.or_else(|_| TcpStream::connect_timeout(&address, DIAL_TIMEOUT));
-        }
-        let stream = result?;
-        stream.set_nodelay(true)?;
+        let stream = quorate_runtime::connect_any((host, port), DIAL_TIMEOUT)?;
         stream.set_read_timeout(Some(POLL_INTERVAL))?;
         stream.set_write_timeout(Some(8 * POLL_INTERVAL))?;
         let socket = Socket::new(stream, tls.map_or(host, |(_, name)| name), tls.map(|(config, _)| config))?;

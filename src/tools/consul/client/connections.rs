@@ -24,14 +24,14 @@ struct Table {
 
 struct Entry {
     stream: Arc<TcpStream>,
-    last_request: Instant,
+    last_request_at: Instant,
     bytes: usize,
 }
 
 /// An open connection. Dropping it removes it from the table.
 pub struct Connection {
     stream: Arc<TcpStream>,
-    registry: Arc<Connections>,
+    connections: Arc<Connections>,
 }
 
 impl Table {
@@ -57,12 +57,12 @@ impl Connections {
     pub fn add(self: &Arc<Self>, stream: TcpStream) -> Connection {
         let mut table = lock(&self.table);
         if table.entries.len() >= self.count_max {
-            table.evict(|entry| std::cmp::Reverse(entry.last_request));
+            table.evict(|entry| std::cmp::Reverse(entry.last_request_at));
         }
         let stream = Arc::new(stream);
-        let entry = Entry { stream: stream.clone(), last_request: Instant::now(), bytes: 0 };
+        let entry = Entry { stream: stream.clone(), last_request_at: Instant::now(), bytes: 0 };
         table.entries.insert(stream.as_raw_fd(), entry);
-        Connection { stream, registry: self.clone() }
+        Connection { stream, connections: self.clone() }
     }
 }
 
@@ -72,19 +72,19 @@ impl Connection {
     }
 
     pub fn on_request(&self) {
-        if let Some(entry) = lock(&self.registry.table).entries.get_mut(&self.stream.as_raw_fd()) {
-            entry.last_request = Instant::now();
+        if let Some(entry) = lock(&self.connections.table).entries.get_mut(&self.stream.as_raw_fd()) {
+            entry.last_request_at = Instant::now();
         }
     }
 
     /// Records the size of this connection's buffer, and evicts the largest connections while the total is too high. Fails if
     /// this connection was evicted earlier.
     pub fn set_buffered(&self, bytes: usize) -> io::Result<()> {
-        let mut table = lock(&self.registry.table);
+        let mut table = lock(&self.connections.table);
         let entry = table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
         let previous = std::mem::replace(&mut entry.bytes, bytes);
         table.bytes = table.bytes - previous + bytes;
-        while table.bytes > self.registry.bytes_max {
+        while table.bytes > self.connections.bytes_max {
             table.evict(|entry| entry.bytes);
         }
         Ok(())
@@ -93,7 +93,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        lock(&self.registry.table).remove(self.stream.as_raw_fd());
+        lock(&self.connections.table).remove(self.stream.as_raw_fd());
     }
 }
 

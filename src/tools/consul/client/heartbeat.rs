@@ -17,14 +17,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Heartbeat {
-    /// The current server had no leader in the last round.
+    /// Whether the current server had no leader at the last probe.
     was_leaderless: bool,
     /// The last message logged, used to suppress repeats.
     last_logged: String,
 }
 
 impl Agent {
-    /// Returns whether the server has a leader. Also learns its DNS port and the other servers.
+    /// Returns whether the server has a leader. Also records its DNS port, and adds the other servers to the pool.
     pub(super) fn probe(&self, server: &Server) -> Result<bool> {
         let request = self.servers.build_request("GET /v1/internal/agent/server", &[], "", b"");
         let response = self.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
@@ -45,7 +45,7 @@ impl Agent {
         Ok(info["HasLeader"] == true)
     }
 
-    /// Removes the node with its services from the catalog. The registrations come back at the next start.
+    /// Removes the node and its services from the catalog. The agent registers them again at its next start.
     pub(super) fn leave(&self) -> Result<()> {
         self.is_leaving.store(true, Relaxed);
         let _guards = (lock(&self.heartbeat_lock), lock(&self.change_lock));
@@ -124,12 +124,8 @@ impl Heartbeat {
 fn send_heartbeat(agent: &Agent, server: &Server) -> Result<()> {
     let node =
         json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
-    let request = agent.servers.build_request(
-        "PUT /v1/internal/agent/heartbeat",
-        &[],
-        &agent.internal_token(),
-        node.to_string().as_bytes(),
-    );
+    let (line, token) = ("PUT /v1/internal/agent/heartbeat", agent.internal_token());
+    let request = agent.servers.build_request(line, &[], &token, node.to_string().as_bytes());
     let response = agent.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
     let text = String::from_utf8_lossy(&response.body);
     let is_name_taken = response.status == 409 || text.contains("is reserved by node");

@@ -61,11 +61,8 @@ impl ClientRequest<'_> {
 }
 
 fn param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
-    query
-        .split('&')
-        .map(|part| part.split_once('=').unwrap_or((part, "")))
-        .find(|(key, _)| *key == name)
-        .map(|(_, value)| value)
+    let mut pairs = query.split('&').map(|part| part.split_once('=').unwrap_or((part, "")));
+    pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
 pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
@@ -83,9 +80,9 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
                 match client.read(&mut buffer) {
                     Ok(0) => return Ok(()),
                     Ok(length) => input.extend_from_slice(&buffer[..length]),
-                    Err(error)
-                        if error.kind() == ErrorKind::Interrupted
-                            || error.kind() == ErrorKind::WouldBlock && input.is_empty() => {}
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    // An idle connection may stay open, but an incomplete request times out.
+                    Err(error) if error.kind() == ErrorKind::WouldBlock && input.is_empty() => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -108,9 +105,9 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
 }
 
 /// Writes a response to the client. A streamed body uses chunked encoding, except for HTTP/1.0, which lacks it.
-fn send(mut client: &TcpStream, (response, rest): Response, should_close: bool, is_http10: bool) -> io::Result<()> {
+fn send(mut client: &TcpStream, (response, stream): Response, should_close: bool, is_http10: bool) -> io::Result<()> {
     let mut out = Vec::new();
-    if rest.is_none() {
+    if stream.is_none() {
         response.encode(&mut out);
     } else {
         put_status(&mut out, response.status);
@@ -120,7 +117,7 @@ fn send(mut client: &TcpStream, (response, rest): Response, should_close: bool, 
     if should_close {
         insert_close_header(&mut out, 0);
     }
-    let Some(mut conn) = rest else { return client.write_all(&out) };
+    let Some(mut conn) = stream else { return client.write_all(&out) };
     let mut chunk = Some(response.body);
     while let Some(bytes) = chunk {
         if is_http10 || bytes.is_empty() {
@@ -140,11 +137,9 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     let decode = |raw: &str, plus_as_space| {
         String::from_utf8_lossy(&percent_decode(raw.as_bytes(), plus_as_space).unwrap_or(raw.into())).into_owned()
     };
-    let client_token = [
-        decode(param(query, "token").unwrap_or_default(), true),
-        local::token_from_headers(http_request.headers).into(),
-    ];
-    let client_token = client_token.into_iter().find(|token| !token.is_empty());
+    let query_token = decode(param(query, "token").unwrap_or_default(), true);
+    let header_token = local::token_from_headers(http_request.headers).into();
+    let client_token = [query_token, header_token].into_iter().find(|token| !token.is_empty());
     // Prevent cross-site request forgery. A web page cannot know a token, but its request would use the default token.
     if (client_token.is_none() || !agent.config.has_acl) && local::is_cross_site(http_request.headers) {
         return (BufferedResponse::text(403, CROSS_SITE_ERROR), None);
@@ -158,22 +153,12 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     let path = decode(path, false);
     let mut headers = Vec::new();
     http_request.headers.put_end_to_end(&mut headers, &AGENT_HEADERS);
-    let mut upstream =
-        agent.servers.build_request(&format!("{} {target}", http_request.method), &headers, &token, &http_request.body);
-    upstream.is_idempotent =
-        http_request.method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
+    let (method, body) = (http_request.method, &http_request.body);
+    let mut upstream = agent.servers.build_request(&format!("{method} {target}"), &headers, &token, body);
+    upstream.is_idempotent = method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
     upstream.is_streaming = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");
     let accepts_gzip = http1::accepts_gzip(http_request.headers);
-    let request = ClientRequest {
-        method: http_request.method,
-        path,
-        query,
-        body: &http_request.body,
-        token,
-        accepts_gzip,
-        upstream,
-        client,
-    };
+    let request = ClientRequest { method, path, query, body, token, accepts_gzip, upstream, client };
     match agent_api::respond(agent, &request) {
         Ok(None) => forward(agent, &request),
         Ok(Some(response)) => (response, None),
@@ -201,7 +186,7 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
     let Some((mut response, age)) = request.cache_key().and_then(|key| agent.http_cache.get(&key)) else {
         return (failure_response(&failure), None);
     };
-    // Delay the cached response to a blocking query, or the client would spin.
+    // Delay the cached response to a blocking query. Otherwise the client would repeat the query in a tight loop.
     if request.param("index").is_some_and(|index| index != "0") {
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -212,12 +197,9 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
         ("X-Consul-Knownleader", "false".into()),
         ("X-Consul-Lastcontact", (age * 1000).to_string()),
     ];
+    let is_overridden = |line: &[u8]| overrides.iter().any(|(name, _)| line.starts_with(name.as_bytes()));
     let lines = response.headers.split_inclusive(|byte| *byte == b'\n');
-    response.headers = lines
-        .filter(|line| !overrides.iter().any(|(name, _)| line.starts_with(name.as_bytes())))
-        .flatten()
-        .copied()
-        .collect();
+    response.headers = lines.filter(|line| !is_overridden(line)).flatten().copied().collect();
     overrides.iter().for_each(|(name, value)| put_header(&mut response.headers, name, value.as_bytes()));
     (response, None)
 }

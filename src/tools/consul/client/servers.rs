@@ -25,11 +25,11 @@ pub struct Server {
     pub port: u16,
     /// The server's DNS port, or 0 if unknown.
     pub dns_port: AtomicU16,
-    /// The last probe did not report this agent's datacenter, so requests skip this server.
+    /// Whether the last probe failed to report this agent's datacenter. Requests skip such a server.
     pub is_other_datacenter: AtomicBool,
     /// How often the server has been marked as failed. Requests in flight abort when this count changes.
     failures: AtomicU64,
-    idle: Mutex<Vec<Connection>>,
+    idle_conns: Mutex<Vec<Connection>>,
     /// A dedicated connection for probes and heartbeats, so that they work even if clients exhaust the server's connection limit.
     control_conn: Mutex<Vec<Connection>>,
 }
@@ -37,7 +37,7 @@ pub struct Server {
 /// An encoded HTTP request.
 pub struct Request {
     bytes: Vec<u8>,
-    /// The request is safe to retry.
+    /// Whether the request is safe to retry.
     pub is_idempotent: bool,
     pub is_streaming: bool,
 }
@@ -53,9 +53,9 @@ pub enum Failure {
 }
 
 pub struct ServerPool {
-    /// In the order in which they are tried.
+    /// The servers, in the order in which they are tried.
     servers: Mutex<Vec<Arc<Server>>>,
-    /// The last probes have reached no server, so requests fail at once.
+    /// Whether the last probes reached no server. While this flag is set, requests fail at once.
     pub all_unreachable: AtomicBool,
     node: String,
     tls: Option<(Arc<ClientConfig>, String)>,
@@ -65,16 +65,12 @@ impl ServerPool {
     pub fn new(agent_config: &AgentConfig) -> ServerPool {
         // Verify servers against the name that Consul's server certificates have.
         let tls = agent_config.tls.clone().map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
-        let servers = ServerPool {
-            servers: Mutex::default(),
-            all_unreachable: false.into(),
-            node: agent_config.name.clone(),
-            tls,
-        };
-        agent_config.servers.iter().for_each(|(host, port)| drop(servers.add(host, *port)));
+        let node = agent_config.name.clone();
+        let pool = ServerPool { servers: Mutex::default(), all_unreachable: false.into(), node, tls };
+        agent_config.servers.iter().for_each(|(host, port)| drop(pool.add(host, *port)));
         // Shuffle the list to spread the cluster's agents across its servers.
-        lock(&servers.servers).sort_by_cached_key(|_| quorate_runtime::random());
-        servers
+        lock(&pool.servers).sort_by_cached_key(|_| quorate_runtime::random());
+        pool
     }
 
     pub fn add(&self, host: &str, port: u16) -> Arc<Server> {
@@ -93,7 +89,7 @@ impl ServerPool {
     /// Moves the server to the end of the list and closes its idle connections.
     fn deprioritize(&self, server: &Arc<Server>) {
         lock(&self.servers).sort_by_key(|other| Arc::ptr_eq(other, server));
-        lock(&server.idle).clear();
+        lock(&server.idle_conns).clear();
     }
 
     /// Deprioritizes the server and aborts the requests in flight to it.
@@ -125,19 +121,18 @@ impl ServerPool {
         should_abort: AbortCheck<'_>,
     ) -> Result<Response, (io::Error, bool)> {
         let failures = server.failures.load(Relaxed);
-        let idle = std::iter::from_fn(|| lock(pool).pop()).find(|conn| !is_closed(conn.stream(), true));
-        let mut conn = idle
-            .map_or_else(|| Connection::dial(&server.host, server.port, self.tls.as_ref()), Ok)
-            .map_err(|error| (error, false))?;
+        let idle_conn = std::iter::from_fn(|| lock(pool).pop()).find(|conn| !is_closed(conn.stream(), true));
+        let dial = || Connection::dial(&server.host, server.port, self.tls.as_ref());
+        let mut conn = idle_conn.map_or_else(dial, Ok).map_err(|error| (error, false))?;
         let should_abort = || should_abort() || server.failures.load(Relaxed) != failures;
         let (response, has_more) =
             conn.exchange(&request.bytes, request.is_streaming, &should_abort).map_err(|error| (error, true))?;
         if has_more {
             return Ok((response, Some(conn)));
         }
-        let mut idle = lock(pool);
-        if idle.len() < IDLE_MAX {
-            idle.push(conn);
+        let mut idle_conns = lock(pool);
+        if idle_conns.len() < IDLE_MAX {
+            idle_conns.push(conn);
         }
         Ok((response, None))
     }
@@ -150,34 +145,32 @@ impl ServerPool {
         timeout: Duration,
     ) -> io::Result<BufferedResponse> {
         let deadline = Instant::now() + timeout;
-        self.send_to(server, &server.control_conn, request, &|| Instant::now() > deadline)
-            .map(|(response, _)| response)
-            .map_err(|(error, _)| error)
+        let result = self.send_to(server, &server.control_conn, request, &|| Instant::now() > deadline);
+        result.map(|(response, _)| response).map_err(|(error, _)| error)
     }
 
     /// Sends a request to the current server, and fails over to other servers if a retry is safe.
     pub fn send(&self, request: &Request, should_abort: AbortCheck<'_>) -> Result<Response, Failure> {
-        let mut tried: Vec<(Arc<Server>, Instant)> = Vec::new();
+        let mut attempts: Vec<(Arc<Server>, Instant)> = Vec::new();
         for _ in (0..ATTEMPTS_MAX).take_while(|_| !self.all_unreachable.load(Relaxed)) {
             // Forget old attempts, because every server may fail and recover during one blocking query.
-            tried.retain(|(_, tried_at)| tried_at.elapsed() < RETRY_AFTER);
+            attempts.retain(|(_, tried_at)| tried_at.elapsed() < RETRY_AFTER);
             let is_candidate = |server: &Arc<Server>| {
-                !server.is_other_datacenter.load(Relaxed) && !tried.iter().any(|(other, _)| Arc::ptr_eq(server, other))
+                !server.is_other_datacenter.load(Relaxed)
+                    && !attempts.iter().any(|(other, _)| Arc::ptr_eq(server, other))
             };
             let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
             let failures = server.failures.load(Relaxed);
-            match self.send_to(&server, &server.idle, request, should_abort) {
+            match self.send_to(&server, &server.idle_conns, request, should_abort) {
                 // This server has no leader, and the heartbeat has marked it as failed in the meantime. Try another server, which
                 // may have a leader.
                 Ok((response, _)) if response.is_error(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
                 Ok(response) => return Ok(response),
-                Err((error, true)) if !request.is_idempotent || should_abort() => {
-                    return Err(Failure::Unknown(error));
-                }
+                Err((error, true)) if !request.is_idempotent || should_abort() => return Err(Failure::Unknown(error)),
                 Err((_, true)) => {}
                 Err((_, false)) => self.deprioritize(&server),
             }
-            tried.push((server, Instant::now()));
+            attempts.push((server, Instant::now()));
         }
         Err(Failure::Unreachable)
     }
@@ -185,8 +178,7 @@ impl ServerPool {
     /// Like `send`, for an internal request, with a timeout of 10 s.
     pub fn call(&self, line: &str, token: &str, body: &[u8]) -> Option<BufferedResponse> {
         let deadline = Instant::now() + Duration::from_secs(10);
-        self.send(&self.build_request(line, &[], token, body), &|| Instant::now() > deadline)
-            .ok()
-            .map(|(response, _)| response)
+        let result = self.send(&self.build_request(line, &[], token, body), &|| Instant::now() > deadline);
+        result.ok().map(|(response, _)| response)
     }
 }

@@ -118,11 +118,8 @@ fn send(agent: &Agent, calls: Vec<Call>) -> Option<()> {
         };
         let response = agent.servers.call(&format!("PUT {path}"), &token, body.to_string().as_bytes());
         if let Some(response) = response.as_ref().filter(|response| response.status != 200) {
-            tracing::warn!(
-                "PUT {path} has failed with {}: {}",
-                response.status,
-                String::from_utf8_lossy(&response.body)
-            );
+            let text = String::from_utf8_lossy(&response.body);
+            tracing::warn!("PUT {path} has failed with {}: {text}", response.status);
         }
         // After a server error, request a retry but continue, so that one rejected registration does not hold up the others. Stop
         // only if no server responds.
@@ -181,10 +178,8 @@ mod tests {
         });
         assert_eq!(run_check(&url, true), ("passing", format!("HTTP GET {url}: 200 OK Output: cut short")));
         for (head, path) in target.join().unwrap().iter().zip(["/old", "/new"]) {
-            assert!(
-                head[0] == format!("GET {path} HTTP/1.1") && head.contains(&"x-quorate-check: 1".into()),
-                "{head:?}"
-            );
+            assert_eq!(head[0], format!("GET {path} HTTP/1.1"));
+            assert!(head.contains(&"x-quorate-check: 1".into()), "{head:?}");
         }
     }
 }

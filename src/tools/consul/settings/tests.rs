@@ -7,7 +7,7 @@ use super::*;
 use crate::tools::error::message;
 
 fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
-    let mut settings = Settings::default();
+    let mut settings = Settings::new();
     let mut raw = RawSettings::default();
     raw.add(&hcl::parse(file).unwrap(), "");
     let mut warnings = raw.apply(&mut settings)?;
@@ -44,10 +44,8 @@ fn an_agents_file_becomes_a_configuration() {
         plan.definitions.iter().map(|definition| (definition.path, &*definition.token)).collect();
     assert_eq!(registrations, [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]);
     assert_eq!(plan.definitions[0].body["check"]["interval"], "1s");
-    assert_eq!(
-        plan.warnings,
-        ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"]
-    );
+    let warnings = ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"];
+    assert_eq!(plan.warnings, warnings);
 }
 
 #[test]
@@ -64,16 +62,11 @@ fn servers_derive_node_and_cluster_ids_from_the_member_list() {
 fn https_is_served_with_the_certificates_that_consul_had() {
     let https = |file: &str| {
         let plan = build_plan(&["-dev"], &format!("ports {{ https = 8501 }}\n{file}")).unwrap();
-        let address = plan
-            .config
-            .listen
-            .iter()
-            .find(|(listener, _)| *listener == TLS_LISTENER)
-            .map(|(_, address)| address.port());
-        assert_eq!((address, &plan.warnings[..]), (Some(8501), &[][..]));
-        let paths = plan.config.host_tls.unwrap().clients.unwrap();
-        let [cert, key] = [&paths.cert, &paths.key].map(|file| file.display().to_string());
-        (cert, key, paths.ca.map(|ca| ca.display().to_string()), paths.tls13_only)
+        let listener = plan.config.listen.iter().find(|(listener, _)| *listener == TLS_LISTENER);
+        assert_eq!((listener.unwrap().1.port(), &plan.warnings[..]), (8501, &[][..]));
+        let options = plan.config.host_tls.unwrap().clients.unwrap();
+        let [cert, key] = [&options.cert, &options.key].map(|file| file.display().to_string());
+        (cert, key, options.ca.map(|ca| ca.display().to_string()), options.tls13_only)
     };
     let files = "cert_file = \"c\", key_file = \"k\", ca_file = \"a\", verify_outgoing = true";
     let expected = |cert: &str, ca: Option<&str>, tls13_only| {

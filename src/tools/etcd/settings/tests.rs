@@ -6,6 +6,15 @@ use super::*;
 use crate::tools::error;
 use crate::tools::etcd::{apply_settings, raw_settings};
 
+const PEER_TLS: [&str; 2] =
+    ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
+
+#[track_caller]
+fn assert_rejected(flags: &[&str], expected: &str) {
+    let Err(error) = build_plan(flags) else { panic!("{flags:?} was accepted") };
+    assert!(error.contains(expected), "{flags:?}: {error}");
+}
+
 fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
     build_plan_with(flags, config::Args::default())
 }
@@ -34,19 +43,15 @@ fn all_founders_derive_the_same_cluster() {
     let member_lists =
         ["b=http://b.example:2380,a=http://10.0.0.1:2380", "a=http://10.0.0.1:2380,b=http://b.example:2380"];
     let plan_for = |name: &str, url: &str, cluster: &str| {
-        let flags = [
-            format!("--name={name}"),
-            format!("--initial-advertise-peer-urls={url}"),
-            format!("--initial-cluster={cluster}"),
-        ];
-        build_plan(&flags.each_ref().map(String::as_str)).unwrap()
+        let (name, cluster) = (format!("--name={name}"), format!("--initial-cluster={cluster}"));
+        build_plan(&[&name, &format!("--initial-advertise-peer-urls={url}"), &cluster]).unwrap()
     };
-    let a = plan_for("a", "http://10.0.0.1:2380", member_lists[0]);
-    let b = plan_for("b", "http://b.example:2380", member_lists[1]);
-    assert_eq!((a.config.node, b.config.node), (NodeId(1), NodeId(2)));
-    assert_eq!((&a.config.members, a.config.cluster), (&b.config.members, b.config.cluster));
-    assert_eq!(a.config.members[1].1, "b.example:2380");
-    assert_eq!(b.peer_urls, ["http://10.0.0.1:2380".parse().unwrap()]);
+    let first = plan_for("a", "http://10.0.0.1:2380", member_lists[0]);
+    let second = plan_for("b", "http://b.example:2380", member_lists[1]);
+    assert_eq!((first.config.node, second.config.node), (NodeId(1), NodeId(2)));
+    assert_eq!((&first.config.members, first.config.cluster), (&second.config.members, second.config.cluster));
+    assert_eq!(first.config.members[1].1, "b.example:2380");
+    assert_eq!(second.peer_urls, ["http://10.0.0.1:2380".parse().unwrap()]);
 }
 
 #[test]
@@ -60,16 +65,9 @@ fn each_url_determines_whether_its_port_uses_tls() {
     ];
     let config = build_plan(&flags).unwrap().config;
     let doors: Vec<Listener> = config.listen.iter().map(|(door, _)| *door).collect();
-    assert_eq!(
-        doors,
-        [
-            etcd::CLIENT_LISTENER,
-            etcd::CLIENT_PLAIN_LISTENER,
-            etcd::METRICS_PLAIN_LISTENER,
-            etcd::METRICS_LISTENER,
-            Listener::PEERS
-        ]
-    );
+    let client_listeners = [etcd::CLIENT_LISTENER, etcd::CLIENT_PLAIN_LISTENER];
+    let other_listeners = [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER, Listener::PEERS];
+    assert_eq!(doors, [&client_listeners[..], &other_listeners].concat());
     assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("https://127.0.0.1:1,https://a.example:1"));
     let clients = config.host_tls.unwrap().clients.unwrap();
     assert_eq!((clients.cert.to_str(), clients.ca), (Some("c"), None));
@@ -101,39 +99,33 @@ fn invalid_or_unsafe_settings_are_rejected_by_name() {
         (&["--discovery-srv=example"], "--initial-cluster"),
         (&["--self-signed-cert-validity=0"], "not a number of years"),
     ] {
-        let error = build_plan(flags).err().unwrap_or_else(|| panic!("{flags:?} was taken"));
-        assert!(error.contains(expected), "{flags:?}: {error}");
+        assert_rejected(flags, expected);
     }
-    assert!(build_plan(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(), "nothing was asked for");
-    let tls = ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
+    assert!(build_plan(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(), "these values change nothing");
     let files = ["--peer-cert-file=c", "--peer-key-file=k"];
-    assert!(build_plan(&[tls, files].concat()).err().unwrap().contains("--peer-trusted-ca-file is missing"));
+    assert_rejected(&[PEER_TLS, files].concat(), "--peer-trusted-ca-file is missing");
     // Flags that restrict access are never ignored.
-    for (extra_args, expected) in [
-        (&["--peer-auto-tls", "--peer-cert-allowed-cn=a"][..], "--peer-trusted-ca-file"),
-        (&["--peer-auto-tls", "--peer-client-cert-auth"], "--peer-trusted-ca-file"),
-    ] {
-        let error =
-            build_plan(&[&tls[..], extra_args].concat()).err().unwrap_or_else(|| panic!("{extra_args:?} was taken"));
-        assert!(error.contains(expected), "{extra_args:?}: {error}");
+    for flag in ["--peer-cert-allowed-cn=a", "--peer-client-cert-auth"] {
+        assert_rejected(&[PEER_TLS, ["--peer-auto-tls", flag]].concat(), "--peer-trusted-ca-file");
     }
     let conflicting = ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
-    assert!(build_plan(&[&tls[..], &files, &conflicting].concat()).err().unwrap().contains("exclude each other"));
+    assert_rejected(&[&PEER_TLS[..], &files, &conflicting].concat(), "exclude each other");
 }
 
 #[test]
 fn certificates_are_restricted_by_name_or_generated() {
-    let tls = ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
     let files = ["--peer-cert-file=c", "--peer-key-file=k", "--peer-trusted-ca-file=a", "--peer-crl-file=l"];
-    let plan = build_plan(&[&tls[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
+    let plan =
+        build_plan(&[&PEER_TLS[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
     let peers = plan.config.host_tls.unwrap().peers.unwrap();
     assert_eq!(peers.allowed_names, AllowedNames::CommonNames(vec!["x".into(), "y".into()]));
     assert!(peers.crl.is_some() && plan.certs_to_generate.is_empty(), "explicit files take precedence");
 
-    let plan = build_plan(&[&tls[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat())
-        .unwrap();
-    let [(paths, hosts, 3)] = &plan.certs_to_generate[..] else { panic!("{:?}", plan.certs_to_generate) };
-    assert_eq!((paths.cert.to_str(), &paths.ca), (Some("d/fixtures/peer/cert.pem"), &None));
+    let plan =
+        build_plan(&[&PEER_TLS[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat())
+            .unwrap();
+    let [(options, hosts, 3)] = &plan.certs_to_generate[..] else { panic!("{:?}", plan.certs_to_generate) };
+    assert_eq!((options.cert.to_str(), &options.ca), (Some("d/fixtures/peer/cert.pem"), &None));
     assert_eq!(hosts[..], ["127.0.0.1", "localhost"]);
 }
 

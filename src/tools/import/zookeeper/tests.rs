@@ -156,10 +156,7 @@ fn damaged_input_is_rejected_with_file_and_offset() {
         assert_rejected("snapshot.f", &|bytes| bytes[offset] ^= 0x10, &["offset"]);
     }
     let (zxid, warnings) = import_corrupted("snapshot.f", &|bytes| bytes.truncate(900)).unwrap();
-    assert!(
-        zxid == 0x21 && warnings[0].contains("was not finished"),
-        "the previous snapshot and the log give the same state"
-    );
+    assert!(zxid == 0x21 && warnings[0].contains("was not finished"), "the previous snapshot was not used");
 
     let entry_start = 16 + 12;
     assert_rejected("log.11", &|bytes| bytes[entry_start + 30] ^= 1, &["offset 16", "checksum"]);
