@@ -227,15 +227,15 @@ mod tests {
                 response_tx.send((request_id, reply)); // The first request has timed out, so its response is dropped.
             }
         });
-        let pipelined = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
-        let responses = get(address, &pipelined);
+        let pipelined_requests = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
+        let responses = get(address, &pipelined_requests);
         assert!(responses.contains("\"leader\":2") && responses.contains("\"commit\":5"), "{responses}");
         assert!(responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"), "{responses}");
-        let rejected = get(address, &format!("POST /transfer?to=3 {request_tail}"));
-        assert!(rejected.starts_with("HTTP/1.1 409 ") && rejected.contains("not the leader"), "{rejected}");
+        let rejection = get(address, &format!("POST /transfer?to=3 {request_tail}"));
+        assert!(rejection.starts_with("HTTP/1.1 409 ") && rejection.contains("not the leader"), "{rejection}");
         let active_downloads = vec![downloads; download::CONCURRENT_MAX];
-        let busy = get(address, &format!("GET /snapshot {request_tail}"));
-        assert!(busy.starts_with("HTTP/1.1 503 ") && busy.contains("downloads are running"), "{busy}");
+        let response = get(address, &format!("GET /snapshot {request_tail}"));
+        assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("downloads are running"), "{response}");
         drop(active_downloads);
         // These members do not authenticate each other, so a request on the peer port may come from any local process.
         let mut peer_request = |page: &str| {

@@ -318,9 +318,10 @@ impl Args {
                 None | Some(TlsMode::EncryptOnly) => tls.is_some(),
                 Some(TlsMode::ClientAuth) => requires_cert,
             };
-            let exposed = listen.iter().filter(|(listener, _)| !is_protected(listener)).map(|(_, address)| address);
-            let mut exposed = exposed.chain(tls.is_none().then_some(&admin));
-            if let Some(address) = exposed.find(|address| !address.ip().is_loopback()) {
+            let unprotected_addrs =
+                listen.iter().filter(|(listener, _)| !is_protected(listener)).map(|(_, address)| address);
+            let mut unprotected_addrs = unprotected_addrs.chain(tls.is_none().then_some(&admin));
+            if let Some(address) = unprotected_addrs.find(|address| !address.ip().is_loopback()) {
                 let reason = format!(
                     "{address} can be reached from other hosts, without TLS or by clients without certificates; give \
                      --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, or pass --plaintext"
@@ -392,9 +393,9 @@ impl Args {
 fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError> {
     let mut members = Vec::new();
     for text in specs {
-        let parsed = text.split_once('=').filter(|(_, address)| Member::is_valid_address(address));
-        let parsed = parsed.and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
-        let Some((id @ 1.., address)) = parsed else {
+        let member = text.split_once('=').filter(|(_, address)| Member::is_valid_address(address));
+        let member = member.and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
+        let Some((id @ 1.., address)) = member else {
             return Err(config_error("members", format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400")));
         };
         if members.iter().any(|(other, _)| *other == NodeId(id)) {

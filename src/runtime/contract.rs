@@ -105,10 +105,10 @@ impl TestStage {
         if state.is_sending || state.received.is_empty() {
             return;
         }
-        let next = state.spare_buffer.take().unwrap_or_default();
-        assert!(next.is_empty(), "the returned buffer is not empty");
+        let spare_buffer = state.spare_buffer.take().unwrap_or_default();
+        assert!(spare_buffer.is_empty(), "the returned buffer is not empty");
         state.is_sending = true;
-        ports.send(conn, std::mem::replace(&mut state.received, next));
+        ports.send(conn, std::mem::replace(&mut state.received, spare_buffer));
     }
 
     fn run_next_op<P: Ports>(&mut self, ports: &mut P) {
@@ -302,9 +302,9 @@ fn round_trip(address: SocketAddr, bytes: &[u8]) {
     std::thread::scope(|s| {
         let mut out = stream.try_clone().unwrap();
         s.spawn(move || out.write_all(bytes).unwrap());
-        let mut echoed = vec![0; bytes.len()];
-        stream.read_exact(&mut echoed).unwrap();
-        assert!(echoed == bytes, "bytes were lost, repeated or swapped");
+        let mut echo = vec![0; bytes.len()];
+        stream.read_exact(&mut echo).unwrap();
+        assert!(echo == bytes, "bytes were lost, repeated or swapped");
     });
 }
 
@@ -417,9 +417,9 @@ fn a_round_trip_costs_one_io_uring_enter() {
     stream.set_nodelay(true).unwrap();
     for n in 0..200u8 {
         stream.write_all(&[n; 100]).unwrap();
-        let mut echoed = [0; 100];
-        stream.read_exact(&mut echoed).unwrap();
-        assert_eq!(echoed, [n; 100]);
+        let mut echo = [0; 100];
+        stream.read_exact(&mut echo).unwrap();
+        assert_eq!(echo, [n; 100]);
     }
     harness.stop();
     assert!(counters.syscalls.read() < 300, "{} calls for 200 messages", counters.syscalls.read());
@@ -439,11 +439,11 @@ fn reused_slots_get_new_ids() {
 fn a_full_table_rejects_connections_and_recovers() {
     for runtime in RUNTIMES {
         let harness = start_harness(runtime, TestStage::default(), |setup| setup.connections_max = 2);
-        let admitted = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
+        let first_clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
         let mut third = connect(harness.echo);
         let result = third.read(&mut [0]).map_err(|error| error.kind());
         assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "a third client was accepted: {result:?}");
-        drop(admitted);
+        drop(first_clients);
         connect_until_served(harness.echo);
         harness.stop();
     }
@@ -459,11 +459,11 @@ fn dials_distinguish_refused_from_lost() {
         let dials = vec![listener.local_addr().unwrap(), closed_port, unreachable_address];
         let stage = TestStage { dials, ..TestStage::default() };
         let harness = start_harness(runtime, stage, |setup| setup.dial_timeout = Nanos::from_millis(300));
-        let (mut accepted, _) = listener.accept().unwrap();
+        let (mut stream, _) = listener.accept().unwrap();
         let mut hello = [0; 5];
-        accepted.read_exact(&mut hello).unwrap();
+        stream.read_exact(&mut hello).unwrap();
         assert_eq!(&hello, b"hello");
-        drop(accepted);
+        drop(stream);
         harness.log.wait_for(4, "");
         let mut log = harness.stop();
         log.sort();

@@ -65,12 +65,12 @@ impl DatagramSockets {
     /// Sends the datagrams, and drops any that the kernel cannot buffer or route. Returns the socket's index if this call had to
     /// create the socket.
     pub fn send(&mut self, listener: Listener, datagrams: &Datagrams) -> io::Result<Option<usize>> {
-        let Some((first, _)) = datagrams.iter().next() else { return Ok(None) };
-        let existing = self.sockets.iter().position(|(id, _)| *id == listener);
-        let index = match existing {
+        let Some((first_endpoints, _)) = datagrams.iter().next() else { return Ok(None) };
+        let existing_index = self.sockets.iter().position(|(id, _)| *id == listener);
+        let index = match existing_index {
             Some(index) => index,
             None => {
-                self.sockets.push((listener, crate::socket::bind_udp_for(first.remote)?));
+                self.sockets.push((listener, crate::socket::bind_udp_for(first_endpoints.remote)?));
                 self.sockets.len() - 1
             }
         };
@@ -81,16 +81,16 @@ impl DatagramSockets {
                 let local = local.map_or(LocalAddr::ANY, LocalAddr::new);
                 batch.add(RawAddr::new(remote), local, bytes.as_ptr().cast_mut(), bytes.len());
             }
-            let mut remaining = batch.headers();
-            while !remaining.is_empty() {
-                let (headers, length) = (remaining.as_mut_ptr(), remaining.len() as u32);
+            let mut unsent_headers = batch.headers();
+            while !unsent_headers.is_empty() {
+                let (headers, length) = (unsent_headers.as_mut_ptr(), unsent_headers.len() as u32);
                 let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
                 // SAFETY: each header points to an address and to bytes that outlive the call, which only reads them.
-                let sent = unsafe { libc::sendmmsg(self.fd(index), headers, length, flags) };
-                remaining = &mut remaining[sent.max(1) as usize..]; // On an error, skip the datagram that failed.
+                let sent_count = unsafe { libc::sendmmsg(self.fd(index), headers, length, flags) };
+                unsent_headers = &mut unsent_headers[sent_count.max(1) as usize..]; // On an error, skip the datagram that failed.
             }
         }
-        Ok(existing.is_none().then_some(index))
+        Ok(existing_index.is_none().then_some(index))
     }
 }
 

@@ -73,8 +73,8 @@ impl DataDir {
         let mut lock = private_options().read(true).open(path.join(LOCK_FILE)).map_err(open_error)?;
         take_lock(&mut lock, true, path)?;
         lock.set_len(0).map_err(open_error)?;
-        // The process id serves only the error message of another process that finds the directory locked. A full file system
-        // must not prevent the start, so ignore that error.
+        // The process id is needed only for the error message of another process that finds the directory locked. A full file
+        // system must not prevent the start, so ignore that error.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
         let dir = DataDir { path: path.to_owned(), handle, read_only: false, _lock: Some(lock) };
@@ -180,8 +180,8 @@ impl DataDir {
     }
 
     pub fn remove(&self, file: ports::File) -> Result<(), DiskFault> {
-        let Some(mut shrinking) = self.begin_remove(file)? else { return Ok(()) };
-        while shrinking.shrink_step()? {}
+        let Some(mut shrinking_file) = self.begin_remove(file)? else { return Ok(()) };
+        while shrinking_file.shrink_step()? {}
         Ok(())
     }
 
@@ -420,24 +420,24 @@ mod tests {
         let dir = DataDir::open(temp_dir.path()).unwrap();
         let file = ports::File::Segment(7);
         dir.create(file, 2 * SHRINK_STEP_BYTES + 4096).unwrap();
-        let mut shrinking = dir.begin_remove(file).unwrap().unwrap();
+        let mut shrinking_file = dir.begin_remove(file).unwrap().unwrap();
         assert_eq!(dir.list().unwrap(), []);
         // The name can be reused while the old file is still shrinking.
         dir.create(file, 4096).unwrap();
         let file_len = |target: &ShrinkingFile| fs::metadata(&target.path).unwrap().len();
-        let mut lengths = vec![file_len(&shrinking)];
-        while shrinking.shrink_step().unwrap() {
-            lengths.push(file_len(&shrinking));
+        let mut lengths = vec![file_len(&shrinking_file)];
+        while shrinking_file.shrink_step().unwrap() {
+            lengths.push(file_len(&shrinking_file));
         }
         assert_eq!(lengths, [2 * SHRINK_STEP_BYTES + 4096, SHRINK_STEP_BYTES + 4096, 4096]);
-        assert!(!shrinking.path.exists());
+        assert!(!shrinking_file.path.exists());
         assert_eq!(dir.list().unwrap(), [(file, 4096)]);
 
         // If a crash interrupts the removal, the next open completes it.
-        let interrupted = dir.begin_remove(file).unwrap().unwrap();
-        drop((interrupted.handle, dir));
+        let removal = dir.begin_remove(file).unwrap().unwrap();
+        drop((removal.handle, dir));
         DataDir::open(temp_dir.path()).unwrap();
-        assert!(!interrupted.path.exists());
+        assert!(!removal.path.exists());
     }
 
     #[test]
@@ -459,7 +459,7 @@ mod tests {
         assert_eq!(length(third), 8192);
         assert!(dir.begin_truncate(third, 8192).unwrap().is_none());
 
-        // The spare serves only snapshots, and outlives the process.
+        // Only snapshots reuse the spare, and the spare survives a restart.
         assert!(dir.begin_remove(third).unwrap().is_none());
         dir.create(ports::File::Segment(1), 4096).unwrap();
         drop(dir);

@@ -23,19 +23,19 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Divides the available space evenly among `nodes` data directories under `dir`.
 pub fn space_per_node(dir: &Path, nodes: u64) -> io::Result<u64> {
-    let used = std::fs::read_dir(dir)?.flatten().map(|node| used_bytes(&node.path()));
-    Ok(available_bytes(dir, used.sum())? / nodes)
+    let sizes = std::fs::read_dir(dir)?.flatten().map(|node| allocated_bytes(&node.path()));
+    Ok(usable_bytes(dir, sizes.sum())? / nodes)
 }
 
-/// Returns `used` plus the free space of the file system, minus the reserve.
-fn available_bytes(dir: &Path, used: u64) -> io::Result<u64> {
+/// Returns `used_bytes` plus the free space of the file system, minus the reserve.
+fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(dir)?;
-    let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
-    Ok((free + used).saturating_sub((total / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())))
+    let (free_bytes, total_bytes) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+    Ok((free_bytes + used_bytes).saturating_sub((total_bytes / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())))
 }
 
 /// Returns the space allocated to the node's own files. Other files in the directory are not counted.
-fn used_bytes(dir: &Path) -> u64 {
+fn allocated_bytes(dir: &Path) -> u64 {
     let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
     let is_node_file = |name: &[u8]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -44,10 +44,10 @@ fn used_bytes(dir: &Path) -> u64 {
 }
 
 /// Returns the directory's disk limit and its current usage, in bytes.
-pub fn measure(dir: &Path, configured: Option<u64>) -> io::Result<(u64, u64)> {
-    let used = used_bytes(dir);
-    let available = available_bytes(dir, used)?;
-    Ok((configured.unwrap_or(u64::MAX).min(available), used))
+pub fn measure(dir: &Path, configured_limit: Option<u64>) -> io::Result<(u64, u64)> {
+    let used_bytes = allocated_bytes(dir);
+    let available_bytes = usable_bytes(dir, used_bytes)?;
+    Ok((configured_limit.unwrap_or(u64::MAX).min(available_bytes), used_bytes))
 }
 
 /// Returns the `DiskSpace` of a directory that is about to be formatted.
@@ -64,20 +64,20 @@ pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> 
     let segment_bytes = superblock::choose_newest(&superblock::read(disk))
         .map_or(Params::default().segment_bytes, |superblock| superblock.segment_bytes);
     let min_limit = DiskSpace::min_disk_limit(segment_bytes);
-    if let Some(configured) = config.disk_limit.filter(|configured| *configured < min_limit) {
-        return Err(too_small_error(config, configured, LimitTooSmall { required_bytes: min_limit }));
+    if let Some(configured_limit) = config.disk_limit.filter(|configured_limit| *configured_limit < min_limit) {
+        return Err(too_small_error(config, configured_limit, LimitTooSmall { required_bytes: min_limit }));
     }
     DiskSpace::new(limit.max(min_limit), segment_bytes).map_err(|error| too_small_error(config, limit, error))
 }
 
 /// Starts a thread that periodically updates the disk limit, the disk usage and the state size limits in `volume`.
 pub fn watch(config: &Config, params: Params, volume: Arc<VolumeStats>) -> io::Result<()> {
-    let (dir, configured) = (config.data_dir.clone(), config.disk_limit);
+    let (dir, configured_limit) = (config.data_dir.clone(), config.disk_limit);
     let refresh = move || {
         // On failure, keep the previous measurement.
-        let Ok((limit, used)) = measure(&dir, configured) else { return };
+        let Ok((limit, used_bytes)) = measure(&dir, configured_limit) else { return };
         volume.disk_limit.set(limit);
-        volume.used_bytes.set(used);
+        volume.used_bytes.set(used_bytes);
         volume.state_limit.set(DiskSpace::state_limit_for(limit, &params));
         let memory_budget = volume.checkpoints.memory_budget_bytes.read();
         volume.sole_voter_state_limit.set(DiskSpace::single_node_state_limit(limit, &params, memory_budget));

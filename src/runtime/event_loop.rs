@@ -32,7 +32,7 @@ const QUIET_ROUNDS: u32 = 16;
 const COALESCE_DELAY: Nanos = Nanos(4_000_000);
 const COALESCE_EVENTS_MAX: usize = 64;
 
-/// An event that did not come from the kernel.
+/// An event that the loop has generated itself, as opposed to a completion from the kernel.
 enum LocalEvent {
     Sent(ConnId, Vec<u8>),
     DialFailed(u64),
@@ -43,21 +43,21 @@ enum LocalEvent {
 
 /// The state of one event loop, which implements `Ports` for its stage group.
 pub struct EventLoop {
-    /// Must be the first field, so that it is dropped before the memory that pending kernel requests use.
+    /// This field must be first, so that it is dropped before the memory that pending kernel requests use.
     kernel: Box<dyn Kernel>,
     sockets: SocketTable,
-    /// `None` if this loop does not use the disk.
+    /// The disk state, or `None` if this loop does not use the disk.
     files: Option<disk::DiskState>,
     /// The number of disk reads and writes in flight.
     disk_pending: u64,
     listeners: Vec<(Listener, TcpListener)>,
     datagrams: DatagramSockets,
     /// A reusable buffer for received datagrams.
-    received: Datagrams,
+    received_datagrams: Datagrams,
     /// Closing connections, with the deadline at which each is aborted. The delay is constant, so the queue is sorted.
-    lingering: VecDeque<(Nanos, ConnId)>,
+    close_deadlines: VecDeque<(Nanos, ConnId)>,
     /// Pending dials with their deadlines, in deadline order.
-    dialling: VecDeque<(Nanos, ConnId)>,
+    dial_deadlines: VecDeque<(Nanos, ConnId)>,
     /// Detects dead connections to other nodes.
     link_monitor: LinkMonitor,
     /// The retry time and the index of each listener whose accept has failed.
@@ -98,9 +98,9 @@ impl EventLoop {
             disk_pending: 0,
             listeners: setup.listeners,
             datagrams: DatagramSockets::new(setup.datagrams),
-            received: Datagrams::default(),
-            lingering: VecDeque::new(),
-            dialling: VecDeque::new(),
+            received_datagrams: Datagrams::default(),
+            close_deadlines: VecDeque::new(),
+            dial_deadlines: VecDeque::new(),
             link_monitor: LinkMonitor::default(),
             accept_retries: Vec::new(),
             local_events: VecDeque::new(),

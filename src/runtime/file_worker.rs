@@ -25,7 +25,7 @@ pub struct FileWorker {
     jobs: Sender<Job>,
     results: Receiver<DiskEvent>,
     /// The number of jobs whose result has not been polled.
-    pending: usize,
+    pending_jobs: usize,
 }
 
 impl FileWorker {
@@ -33,58 +33,58 @@ impl FileWorker {
         let (jobs, job_receiver) = channel();
         let (result_sender, results) = channel();
         crate::threads::spawn("files", move || {
-            let mut shrinking = VecDeque::new();
-            while let Some(event) = next_event(&dir, &job_receiver, &mut shrinking)
+            let mut shrinking_files = VecDeque::new();
+            while let Some(event) = next_event(&dir, &job_receiver, &mut shrinking_files)
                 && result_sender.send(event).is_ok()
             {
                 waker.wake();
             }
         })?;
-        Ok(FileWorker { jobs, results, pending: 0 })
+        Ok(FileWorker { jobs, results, pending_jobs: 0 })
     }
 
     /// Returns the result of a finished job, if there is one.
     pub fn poll(&mut self) -> Option<DiskEvent> {
-        if self.pending == 0 {
+        if self.pending_jobs == 0 {
             return None;
         }
         let event = self.results.try_recv().ok()?;
-        self.pending -= 1;
+        self.pending_jobs -= 1;
         Some(event)
     }
 
     pub fn submit(&mut self, job: Job) {
-        self.pending += 1;
+        self.pending_jobs += 1;
         assert!(self.jobs.send(job).is_ok(), "the file thread outlives its event loop");
     }
 }
 
-/// Works until a job is complete, and returns its result. Returns `None` once the event loop has ended. `shrinking` holds the
+/// Works until a job is complete, and returns its result. Returns `None` once the event loop has ended. `shrinking_files` holds the
 /// unfinished truncations and removals with their tokens.
 fn next_event(
     dir: &DataDir,
     jobs: &Receiver<Job>,
-    shrinking: &mut VecDeque<(u64, ShrinkingFile)>,
+    shrinking_files: &mut VecDeque<(u64, ShrinkingFile)>,
 ) -> Option<DiskEvent> {
     loop {
-        let job = if shrinking.is_empty() { Ok(jobs.recv().ok()?) } else { jobs.try_recv() };
+        let job = if shrinking_files.is_empty() { Ok(jobs.recv().ok()?) } else { jobs.try_recv() };
         match job {
             Ok(Job::Create { token, file, len }) => {
                 return Some(DiskEvent::Created { token, result: dir.create(file, len) });
             }
             Ok(Job::Truncate { token, file, len }) => match dir.begin_truncate(file, len) {
-                Ok(Some(file)) => shrinking.push_back((token, file)),
+                Ok(Some(file)) => shrinking_files.push_back((token, file)),
                 result => return Some(DiskEvent::Written { token, result: result.map(drop) }),
             },
             Ok(Job::Remove { token, file }) => match dir.begin_remove(file) {
-                Ok(Some(file)) => shrinking.push_back((token, file)),
+                Ok(Some(file)) => shrinking_files.push_back((token, file)),
                 result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),
             },
             Err(TryRecvError::Empty) => {
                 let (token, mut file) =
-                    shrinking.pop_front().expect("`try_recv` is used only while a file is shrinking");
+                    shrinking_files.pop_front().expect("`try_recv` is used only while a file is shrinking");
                 match file.shrink_step() {
-                    Ok(true) => shrinking.push_front((token, file)),
+                    Ok(true) => shrinking_files.push_front((token, file)),
                     result if file.is_truncation() => {
                         return Some(DiskEvent::Written { token, result: result.map(drop) });
                     }

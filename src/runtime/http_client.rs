@@ -1,7 +1,7 @@
 //! Sends one HTTP request over a connected socket, for health checks and for the commands.
 //!
-//! The caller connects, so it alone decides which address a request reaches. ureq only speaks the protocol here. It resolves no
-//! name, uses no proxy and follows no redirect.
+//! The caller opens the connection, so only the caller decides which address a request reaches. ureq only implements the protocol
+//! here: it resolves no names, uses no proxy and follows no redirects.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Mutex;

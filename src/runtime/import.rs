@@ -33,15 +33,14 @@ pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<Cl
 /// verified. Boot counts begin above `max_boot`, the highest boot count in that state.
 pub fn format_from_snapshot(
     config: &Config,
-    verified: &VerifiedSnapshot,
+    backup: &VerifiedSnapshot,
     max_boot: BootCount,
     source: &mut impl BlockingDisk,
 ) -> Result<ClusterId, StartError> {
-    let old_base =
-        snapshot::decode_seal(&verified.seal).ok_or_else(|| journal_error(config, OpenError::OldSnapshot))?;
+    let old_base = snapshot::decode_seal(&backup.seal).ok_or_else(|| journal_error(config, OpenError::OldSnapshot))?;
     format_with_checkpoint(config, old_base.index, max_boot, |conversion, disk, cluster| {
         let file = File::Snapshot(old_base.index);
-        conversion.feed_file(disk, &verified.trailer, |_, offset, buf| source.read(file, offset, buf))?;
+        conversion.feed_file(disk, &backup.trailer, |_, offset, buf| source.read(file, offset, buf))?;
         // All founders derive the same chain without communicating. The cluster id makes the chain unique to this cluster.
         let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
         Ok(Base { chain: Chain(hash128(&chain_seed)), ..old_base })

@@ -1,4 +1,4 @@
-//! Writes that outlive their process.
+//! Protects recovery against writes that are still in flight after their process has died.
 //!
 //! A direct write that has reached the device completes even if the process is killed meanwhile. The directory lock does not
 //! protect against this, because it is released when the process exits. A writer therefore holds a shared lock on each file,
@@ -30,17 +30,17 @@ pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) => {}
         }
-        let waited = started_at.elapsed();
-        if waited >= timeout {
+        let elapsed = started_at.elapsed();
+        if elapsed >= timeout {
             return Err(io::Error::other(format!(
                 "{} still writes to {} after {} s, so it cannot be read yet. If that process has ended, its device does not \
                  respond: see `dmesg`; if it runs, stop it",
                 lock_holder(&file),
                 path.display(),
-                waited.as_secs()
+                elapsed.as_secs()
             )));
         }
-        if waited >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
+        if elapsed >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!("waiting for writes of {} to {}", lock_holder(&file), path.display());
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -134,13 +134,13 @@ mod tests {
         drop(file);
         let started_at = Instant::now();
         wait_for_writers(&path, WAIT_TIMEOUT).unwrap();
-        let waited = started_at.elapsed();
-        let before = std::fs::read(&path).unwrap();
+        let elapsed = started_at.elapsed();
+        let contents = std::fs::read(&path).unwrap();
         std::thread::sleep(Duration::from_millis(100));
-        assert!(before == std::fs::read(&path).unwrap(), "a write has landed after the last one had ended");
-        let completed_writes = before.chunks(CHUNK_BYTES).filter(|chunk| chunk[0] == 9).count();
+        assert!(contents == std::fs::read(&path).unwrap(), "a write has landed after the last one had ended");
+        let completed_writes = contents.chunks(CHUNK_BYTES).filter(|chunk| chunk[0] == 9).count();
         println!(
-            "locked at the process' end: {was_locked}, for {waited:?}; {completed_writes} of {CHUNK_COUNT} writes have landed"
+            "locked at the process' end: {was_locked}, for {elapsed:?}; {completed_writes} of {CHUNK_COUNT} writes have landed"
         );
     }
 

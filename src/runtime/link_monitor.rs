@@ -31,7 +31,7 @@ impl LinkMonitor {
         self.links.push((conn, 0));
     }
 
-    /// When the next check is due.
+    /// Returns the time of the next check.
     pub fn next_check(&self) -> Nanos {
         if self.links.is_empty() { Nanos::MAX } else { self.last_check.plus(CHECK_INTERVAL) }
     }

@@ -76,7 +76,7 @@ impl PreparedMover {
             let spool = Box::new(move || Ok(Box::new(TempFile::new(&data_dir)?) as Box<dyn Spool>));
             let services = Services { user: self.user.clone(), random, create_spool: spool };
             let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
-            Driver { mover, shared: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
+            Driver { mover, resources: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
         };
         threads::spawn("mover", run).map(drop)
     }
@@ -110,7 +110,7 @@ impl Spool for TempFile {
 
 #[derive(Default)]
 struct Link {
-    /// `None` while connecting.
+    /// The socket, or `None` while connecting.
     socket: Option<Socket>,
     output: Vec<u8>,
     /// Whether more input may be ready. TLS can buffer input that `poll` does not report.
@@ -121,7 +121,7 @@ type DialResult = (LinkId, io::Result<Socket>);
 
 struct Driver {
     mover: Mover,
-    shared: PreparedMover,
+    resources: PreparedMover,
     edge_wakers: Vec<Arc<LoopWaker>>,
     links: BTreeMap<LinkId, Link>,
     dial_results: (mpsc::Sender<DialResult>, mpsc::Receiver<DialResult>),
@@ -131,7 +131,7 @@ impl Driver {
     fn run(mut self) {
         let mut buffer = vec![0; 256 << 10];
         loop {
-            self.shared.waker.mark_awake();
+            self.resources.waker.mark_awake();
             while let Ok((id, result)) = self.dial_results.1.try_recv() {
                 match (result, self.links.get_mut(&id)) {
                     (Ok(socket), Some(link)) => link.socket = Some(socket),
@@ -141,7 +141,7 @@ impl Driver {
             }
             let (requests, deadline) = self.mover.turn(clock::now(), clock::wall_ms());
             for (edge_index, waker) in (0..).zip(&self.edge_wakers) {
-                if self.shared.channels.has_messages(edge_index) {
+                if self.resources.channels.has_messages(edge_index) {
                     waker.wake();
                 }
             }
@@ -171,7 +171,7 @@ impl Driver {
             IoRequest::Dial { link, server, is_grpc } => {
                 self.links.insert(link, Link::default());
                 let (config, waker, sender) =
-                    (self.shared.config.clone(), self.shared.waker.clone(), self.dial_results.0.clone());
+                    (self.resources.config.clone(), self.resources.waker.clone(), self.dial_results.0.clone());
                 // Dial on a separate thread, because name resolution blocks.
                 let dial = move || {
                     let _ = sender.send((link, connect(&config, &config.source.servers[server], is_grpc)));
@@ -186,7 +186,7 @@ impl Driver {
 
     /// Sleeps until the deadline passes, the waker fires or a connection is ready. Returns the connections that may have input.
     fn wait(&self, deadline: Nanos) -> Vec<LinkId> {
-        let waker = &self.shared.waker;
+        let waker = &self.resources.waker;
         let (mut ids, mut fds) = (Vec::new(), vec![PollFd::from_borrowed_fd(waker.as_fd(), PollFlags::IN)]);
         let mut has_more = false;
         for (id, link) in &self.links {
@@ -211,8 +211,8 @@ impl Driver {
             let _ = rustix::io::read(waker.as_fd(), &mut [0; 8]);
         }
         let has_input = |fd: &PollFd<'_>| !(fd.revents() - PollFlags::OUT).is_empty();
-        let polled = ids.into_iter().zip(&fds[1..]);
-        polled.filter_map(|((id, is_ready), fd)| (is_ready || has_input(fd)).then_some(id)).collect()
+        let link_fds = ids.into_iter().zip(&fds[1..]);
+        link_fds.filter_map(|((id, is_ready), fd)| (is_ready || has_input(fd)).then_some(id)).collect()
     }
 
     fn read(&mut self, id: LinkId, buffer: &mut [u8]) -> io::Result<()> {

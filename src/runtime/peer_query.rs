@@ -32,26 +32,26 @@ pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration
     stream.set_write_timeout(Some(timeout))?;
     let mut socket = Socket::new(stream, target.host, target.tls)?;
     socket.write_all(&query.encode())?;
-    let (mut received, mut buf) = (Vec::new(), [0; 4096]);
+    let (mut input, mut buf) = (Vec::new(), [0; 4096]);
     loop {
         let count = socket.read(&mut buf)?;
-        received.extend_from_slice(&buf[..count]);
-        if let Some(challenge) = received.strip_prefix(CHALLENGE_PREFIX).filter(|_| count > 0) {
+        input.extend_from_slice(&buf[..count]);
+        if let Some(challenge) = input.strip_prefix(CHALLENGE_PREFIX).filter(|_| count > 0) {
             let Some(challenge) = challenge.first_chunk() else { continue };
             if target.secrets.is_none() && *query == PeerQuery::Members {
                 let message = "it requires the cluster's secret: name its file as peer-secret";
                 return Err(io::Error::other(message));
             }
             socket.write_all(&query.challenge_response(target.node, challenge, target.secrets, target.key))?;
-            received.clear();
+            input.clear();
             continue;
         }
-        match decode_response(&received).map_err(io::Error::other)? {
+        match decode_response(&input).map_err(io::Error::other)? {
             Some(response) => return Ok(response.to_vec()),
             None if count == 0 => {
                 return Err(io::Error::other("it closed the connection; check the certificates, or the secret"));
             }
-            None if received.len() > RESPONSE_MAX => return Err(io::Error::other("its response is too long")),
+            None if input.len() > RESPONSE_MAX => return Err(io::Error::other("its response is too long")),
             None => {}
         }
     }

@@ -27,11 +27,11 @@ const OUTPUT_MAX: u64 = 64 << 10;
 const RESPONSE_MAX: usize = 1 << 20;
 
 struct ProbeQueue {
-    waiting: VecDeque<Probe>,
-    threads: usize,
+    probes: VecDeque<Probe>,
+    thread_count: usize,
 }
 
-static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { waiting: VecDeque::new(), threads: 0 });
+static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { probes: VecDeque::new(), thread_count: 0 });
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
     std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(body).map(drop)
@@ -44,10 +44,10 @@ pub fn start(probe: Probe) {
         return result.unwrap_or_else(|error| tracing::warn!("cannot start a thread to forward a request: {error}"));
     }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
-    queue.waiting.push_back(probe);
-    if queue.threads < RUNNING_MAX {
+    queue.probes.push_back(probe);
+    if queue.thread_count < RUNNING_MAX {
         match spawn("probe", run_worker) {
-            Ok(()) => queue.threads += 1,
+            Ok(()) => queue.thread_count += 1,
             Err(error) => {
                 tracing::warn!("cannot start a thread for a check, so the check waits for a free one: {error}")
             }
@@ -58,8 +58,8 @@ pub fn start(probe: Probe) {
 fn run_worker() {
     loop {
         let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
-        let Some(probe) = queue.waiting.pop_front() else {
-            queue.threads -= 1;
+        let Some(probe) = queue.probes.pop_front() else {
+            queue.thread_count -= 1;
             return;
         };
         drop(queue);
@@ -122,8 +122,8 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
             Step::Done(status, output) => return on_done(status, output),
             _ if remaining.is_zero() => protocol.on_event(Event::TimedOut),
             Step::Connect(endpoint) => match connect(&endpoint, &policy, remaining, &mut interrupter) {
-                Ok(connected) => {
-                    conn = connected;
+                Ok(new_conn) => {
+                    conn = new_conn;
                     protocol.on_event(Event::Connected)
                 }
                 Err((error, is_reachable)) => protocol.on_event(Event::Failed { reason: error, is_reachable }),
@@ -187,9 +187,9 @@ fn connect(
     // A TLS socket is shut down at this deadline. The extra 500 ms let the socket's own timeout fire first, which gives a better
     // error message.
     let deadline = Instant::now() + remaining + Duration::from_millis(500);
-    let resolved = (&host[..], *port).to_socket_addrs();
+    let lookup_result = (&host[..], *port).to_socket_addrs();
     let addresses: Vec<SocketAddr> =
-        resolved.map_err(|error| (format!("dial tcp: lookup {host}: {error}"), false))?.collect();
+        lookup_result.map_err(|error| (format!("dial tcp: lookup {host}: {error}"), false))?.collect();
     let kind = if *is_udp { "udp" } else { "tcp" };
     let mut last_error = (format!("dial {kind}: {host} has no address"), false);
     for address in addresses {
@@ -200,7 +200,7 @@ fn connect(
             );
             continue;
         }
-        let connected = match is_udp {
+        let new_conn = match is_udp {
             true => connect_udp(address, interrupter).map(Connection::Datagrams),
             false => connect_tcp(address, remaining, interrupter).and_then(|stream| {
                 if tls.is_some() {
@@ -209,7 +209,7 @@ fn connect(
                 Ok(Connection::Stream(Box::new(wrap_tls(stream, host, tls.as_ref())?)))
             }),
         };
-        match connected {
+        match new_conn {
             Ok(conn) => return Ok(conn),
             Err(error) => {
                 let is_refused = [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset].contains(&error.kind());
@@ -251,8 +251,8 @@ fn wrap_tls(stream: TcpStream, host: &str, tls: Option<&TlsOptions>) -> io::Resu
 /// Returns a client configuration that trusts the system's CA certificates.
 fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     static CACHE: OnceLock<Arc<ClientConfig>> = OnceLock::new();
-    if let Some(cached) = CACHE.get() {
-        return Ok(cached.clone());
+    if let Some(config) = CACHE.get() {
+        return Ok(config.clone());
     }
     let ca_paths = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
     let path = ca_paths.map(Path::new).into_iter().find(|path| path.exists());
@@ -313,7 +313,7 @@ fn run_program(
     command.args(rest).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let mut child = command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
-    let (out, err) = (child.stdout.take(), child.stderr.take());
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let read = |pipe: Option<Box<dyn Read + Send>>| {
         std::thread::spawn(move || {
             let mut output = Vec::new();
@@ -321,7 +321,7 @@ fn run_program(
             output
         })
     };
-    let readers = [read(out.map(|out| Box::new(out) as _)), read(err.map(|err| Box::new(err) as _))];
+    let readers = [read(stdout.map(|stdout| Box::new(stdout) as _)), read(stderr.map(|stderr| Box::new(stderr) as _))];
     let code = loop {
         // A background process of the script may keep the pipes open. The timeout applies to that process too.
         let is_output_complete = readers.iter().all(|reader| reader.is_finished());

@@ -110,8 +110,8 @@ mod tests {
         let file = dir.path().join("file");
         let write = |text: &str| std::fs::write(&file, text).unwrap();
         write("first");
-        let loaded = Arc::new(Mutex::new("first".to_owned()));
-        let (path, target) = (file.clone(), loaded.clone());
+        let loaded_text = Arc::new(Mutex::new("first".to_owned()));
+        let (path, target) = (file.clone(), loaded_text.clone());
         let mut reloader = Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
             text if text == "bad" => Err("it is bad"),
             text => {
@@ -121,7 +121,7 @@ mod tests {
         });
         let mut poll = |is_forced| {
             reloader.poll(is_forced);
-            (loaded.lock().unwrap().clone(), reloader.last_error.is_some())
+            (loaded_text.lock().unwrap().clone(), reloader.last_error.is_some())
         };
         assert_eq!(poll(false), ("first".into(), false));
         write("the second");

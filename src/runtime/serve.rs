@@ -126,17 +126,17 @@ pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, Membe
     (cluster, member_id, Membership::new(members), BootCount(crate::wall_ms()))
 }
 
-fn log_startup(config: &Config, opened: &OpenedJournal, runtime: Runtime) {
-    let report = &opened.report;
+fn log_startup(config: &Config, journal: &OpenedJournal, runtime: Runtime) {
+    let report = &journal.report;
     tracing::info!(
         "node {} of cluster {}, incarnation {}, boot {}, {} batches in {} segments, promised epoch {}",
-        opened.node,
-        opened.cluster,
-        opened.hard_state.incarnation,
-        opened.hard_state.boot,
+        journal.node,
+        journal.cluster,
+        journal.hard_state.incarnation,
+        journal.hard_state.boot,
         report.present_slots,
         report.segments,
-        opened.hard_state.promised
+        journal.hard_state.promised
     );
     if let Some(level) = config.hold_feature_level {
         tracing::info!("hold-feature-level is set: the feature level will not rise above {level}");

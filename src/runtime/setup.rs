@@ -17,7 +17,7 @@ pub const PEERS_MAX: usize = 512;
 pub struct LoopSetup {
     pub listeners: Vec<(Listener, TcpListener)>,
     pub datagrams: Vec<(Listener, UdpSocket)>,
-    /// Set if the loop's stage group uses the disk.
+    /// The data directory, if the loop's stage group uses the disk.
     pub dir: Option<Arc<DataDir>>,
     pub waker: Arc<LoopWaker>,
     pub counters: Arc<LoopCounters>,

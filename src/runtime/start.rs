@@ -79,11 +79,11 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     if soft < target_limit {
         set_soft_limit(Resource::Nofile, target_limit);
     }
-    let recommended = recommended_file_limit(config);
-    if hard < recommended {
+    let recommended_limit = recommended_file_limit(config);
+    if hard < recommended_limit {
         tracing::warn!(
             "at most {hard} files may be open, so this node accepts fewer clients than configured; raise the limit with \
-             `ulimit -Hn {recommended}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
+             `ulimit -Hn {recommended_limit}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
         );
     }
     if let Some(name) = slow_clock_source() {
@@ -137,12 +137,12 @@ pub fn host(edge_count: usize) -> Host {
 /// Checks that io_uring is available and that the locked memory limit allows one ring per loop.
 fn check_ring(loops: usize) -> Result<(), StartError> {
     probe_ring()?;
-    let required = locked_bytes(loops) as u64;
+    let required_bytes = locked_bytes(loops) as u64;
     let (soft, hard) = get_rlimit(Resource::Memlock);
-    if hard < required {
-        return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required.div_ceil(1024) });
+    if hard < required_bytes {
+        return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required_bytes.div_ceil(1024) });
     }
-    if soft < required {
+    if soft < required_bytes {
         set_soft_limit(Resource::Memlock, hard);
     }
     Ok(())
@@ -276,8 +276,8 @@ mod tests {
 
     #[test]
     fn the_error_for_a_used_port_names_its_flag() {
-        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = occupied.local_addr().unwrap();
+        let other_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = other_listener.local_addr().unwrap();
         let mut args = Args { admin: Some(([127, 0, 0, 1], 0).into()), ..Args::default() };
         args.doors.native.native = Some(address);
         let error = listen(&mut args.check(1).unwrap()).unwrap_err();

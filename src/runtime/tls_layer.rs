@@ -67,7 +67,7 @@ struct TlsState {
     /// The version of the key ring at the last check for revoked peer certificates.
     keys_version: u64,
     counters: Arc<LoopCounters>,
-    /// Indexed by connection slot.
+    /// The TLS connections, indexed by connection slot.
     connections: Vec<Option<Box<TlsConn>>>,
     /// The deadlines of handshakes and of closing connections, earliest first.
     deadlines: VecDeque<(Nanos, ConnId)>,
@@ -78,7 +78,7 @@ struct TlsState {
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory budget for clients that are handshaking or closing. The stage group cannot count them.
+    /// The memory budget for clients that are handshaking or closing, which the stage group does not know.
     budget: Budget,
     /// The position in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. Earlier entries hold
     /// no memory of `budget`.
@@ -145,17 +145,17 @@ impl<S: StageGroup> TlsLayer<S> {
             let Some(tls) = self.tls.as_deref_mut() else { return };
             let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
             let input_len = bytes.len();
-            let consumed = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
-            if matches!(consumed, Ok(0)) {
+            let read_result = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
+            if matches!(read_result, Ok(0)) {
                 // The session consumes no input after close_notify. Close the connection, or this loop would never end.
                 return self.fail(now, conn, "it sent data after it had closed the TLS session", ports);
             }
-            let processed = consumed.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
-            if let Err(error) = processed {
+            let io_state = read_result.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
+            if let Err(error) = io_state {
                 let error = error.map_or("the TLS receive buffer is full".into(), |error| tls::describe_error(&error));
                 return self.fail(now, conn, &error, ports);
             }
-            let has_plaintext = processed.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
+            let has_plaintext = io_state.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
             tls_conn.incomplete_bytes =
                 if has_plaintext { 0 } else { tls_conn.incomplete_bytes + input_len - bytes.len() };
             let has_grown = tls_conn.incomplete_bytes > tls_conn.incomplete_bytes_max && !tls_conn.is_peer;
@@ -288,9 +288,9 @@ impl<S: StageGroup> TlsLayer<S> {
         let Some(trust) = tls.keys.current().trust.clone() else { return };
         let peers =
             tls.connections.iter().flatten().filter(|tls_conn| tls_conn.is_peer && tls_conn.state == ConnState::Open);
-        let revoked =
+        let revoked_peers =
             peers.filter(|tls_conn| tls_conn.session.peer_certificates().is_some_and(|chain| trust.is_revoked(chain)));
-        for conn in revoked.map(|tls_conn| tls_conn.conn).collect::<Vec<_>>() {
+        for conn in revoked_peers.map(|tls_conn| tls_conn.conn).collect::<Vec<_>>() {
             tracing::warn!("closing a link to a peer: its certificate has been revoked");
             self.fail(now, conn, "its certificate has been revoked", ports);
         }

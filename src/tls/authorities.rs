@@ -21,7 +21,7 @@ const KEY_CERT_SIGN: u8 = 0x04;
 
 #[derive(Debug)]
 pub struct Verifiers<V: ?Sized> {
-    trusted: Vec<CertificateDer<'static>>,
+    listed_certs: Vec<CertificateDer<'static>>,
     /// Trusts every certificate in the file as an anchor, so it must be used only for certificates that are themselves listed.
     pub listed_verifier: Arc<V>,
     /// Verifies all other certificates against the listed CAs. `None` if the file contains no CA.
@@ -29,20 +29,20 @@ pub struct Verifiers<V: ?Sized> {
 }
 
 impl<V: ?Sized> Verifiers<V> {
-    /// Creates both verifiers with `build`. `trusted` holds the certificates from the file `ca`.
+    /// Creates both verifiers with `build`. `listed_certs` holds the certificates from the file `ca`.
     pub fn new(
         ca: &Path,
-        trusted: &[CertificateDer<'static>],
+        listed_certs: &[CertificateDer<'static>],
         build: impl Fn(Arc<RootCertStore>) -> Result<Arc<V>, TlsError>,
     ) -> Result<Arc<Verifiers<V>>, TlsError> {
-        let issuers: Vec<_> = trusted.iter().filter(|cert| can_issue(cert).unwrap_or(false)).cloned().collect();
-        let listed_verifier = build(root_store(ca, trusted)?)?;
+        let issuers: Vec<_> = listed_certs.iter().filter(|cert| can_issue(cert).unwrap_or(false)).cloned().collect();
+        let listed_verifier = build(root_store(ca, listed_certs)?)?;
         let issued_verifier = if issuers.is_empty() { None } else { Some(build(root_store(ca, &issuers)?)?) };
-        Ok(Arc::new(Verifiers { trusted: trusted.to_vec(), listed_verifier, issued_verifier }))
+        Ok(Arc::new(Verifiers { listed_certs: listed_certs.to_vec(), listed_verifier, issued_verifier }))
     }
 
     pub fn is_listed(&self, certificate: &CertificateDer<'_>) -> bool {
-        self.trusted.iter().any(|trusted| trusted == certificate)
+        self.listed_certs.iter().any(|listed_certs| listed_certs == certificate)
     }
 
     /// Selects the verifier for the remote side's end-entity certificate.

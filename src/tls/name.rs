@@ -50,10 +50,10 @@ fn format_attribute(oid: &ObjectIdentifier, encoded_value: &[u8]) -> ASN1Result<
 }
 
 fn escape(text: &str) -> String {
-    let last = text.chars().count().saturating_sub(1);
+    let last_index = text.chars().count().saturating_sub(1);
     let mut out = String::new();
     for (index, c) in text.chars().enumerate() {
-        let is_special_position = c == ' ' && (index == 0 || index == last) || c == '#' && index == 0;
+        let is_special_position = c == ' ' && (index == 0 || index == last_index) || c == '#' && index == 0;
         if is_special_position || matches!(c, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
             out.push('\\');
         }

@@ -90,8 +90,8 @@ impl Credentials {
     /// Describes the certificates and revocation lists in use.
     pub fn describe(&self) -> Vec<CertInfo> {
         let cert_info = cert_info::describe_cert("certificate", &self.options.cert, &self.chain[0]);
-        let trusted = self.trust.as_ref().map(|trust| trust.describe()).unwrap_or_default();
-        [vec![cert_info], trusted].concat()
+        let trust_info = self.trust.as_ref().map(|trust| trust.describe()).unwrap_or_default();
+        [vec![cert_info], trust_info].concat()
     }
 
     /// Builds the server configuration for a door. `require_cert` rejects clients without a certificate. `http2` offers HTTP/2 as
@@ -157,10 +157,10 @@ pub fn identity(chain: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
 }
 
 fn node_ids(certificate: &CertificateDer<'_>) -> Vec<NodeId> {
-    let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return Vec::new() };
+    let Ok(parsed_cert) = ParsedCertificate::try_from(certificate) else { return Vec::new() };
     let is_valid_for = |id: &NodeId| {
         let name = ServerName::try_from(node_name(*id)).expect("a name of letters, digits and dots");
-        rustls::client::verify_server_name(&parsed, &name).is_ok()
+        rustls::client::verify_server_name(&parsed_cert, &name).is_ok()
     };
     (1..=u8::MAX).map(NodeId).filter(is_valid_for).collect()
 }
@@ -171,7 +171,7 @@ fn verify(
     roots: &RootCertStore,
     now: UnixTime,
 ) -> Result<(), Error> {
-    let parsed = ParsedCertificate::try_from(certificate)?;
+    let parsed_cert = ParsedCertificate::try_from(certificate)?;
     let algorithms = provider().signature_verification_algorithms.all;
-    rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)
+    rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed_cert, roots, intermediates, now, algorithms)
 }

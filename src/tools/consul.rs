@@ -64,8 +64,8 @@ pub fn run(args: &[String]) -> Result<()> {
     serve::init_logging(plan.config.log, &plan.warnings);
     if plan.is_ephemeral {
         // Fail if the directory already exists, because another user may have prepared it.
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
-        created.with_context(|| format!("cannot create {}", plan.config.data_dir.display()))?;
+        let result = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
+        result.with_context(|| format!("cannot create {}", plan.config.data_dir.display()))?;
     }
     prepare_data_dir(&mut plan)?;
     let secrets = plan.config.doors.consul.secrets.clone();
@@ -120,8 +120,8 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
 
 fn help() -> String {
     let flags = |matches: fn(&keys::Effect) -> bool| {
-        let matching = KEYS.iter().filter(|key| matches(&key.effect));
-        let names = matching.map(|key| match (key.path, key.flag) {
+        let keys = KEYS.iter().filter(|key| matches(&key.effect));
+        let names = keys.map(|key| match (key.path, key.flag) {
             (path, "") => format!("  {path}\n"),
             ("", flag) => format!("  -{flag}\n"),
             (path, flag) => format!("  -{flag}, {path}\n"),

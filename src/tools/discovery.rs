@@ -32,21 +32,22 @@ pub fn query_members<'p>(
 }
 
 fn query_member(address: &str, tls: Option<&Arc<ClientConfig>>, secrets: Option<&Secrets>) -> MembersResult {
-    let resolved = address.to_socket_addrs()?.min_by_key(std::net::SocketAddr::is_ipv6);
-    let resolved = resolved.ok_or_else(|| io::Error::other("it has no address"))?;
-    let target = QueryTarget { address: resolved, host: host_of(address), tls, secrets, node: NodeId(0), key: None };
+    let socket_addr = address.to_socket_addrs()?.min_by_key(std::net::SocketAddr::is_ipv6);
+    let socket_addr = socket_addr.ok_or_else(|| io::Error::other("it has no address"))?;
+    let target = QueryTarget { address: socket_addr, host: host_of(address), tls, secrets, node: NodeId(0), key: None };
     let response = runtime::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
     MemberList::decode(&response).map_err(io::Error::other)
 }
 
 /// Fetches the cluster id from the other members.
 pub fn discover_cluster_id(config: &Config) -> Result<ClusterId> {
-    let others = || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, address)| address.as_str());
-    if config.tls.is_some() || others().next().is_none() {
+    let peer_addresses =
+        || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, address)| address.as_str());
+    if config.tls.is_some() || peer_addresses().next().is_none() {
         bail!("cluster: a joining node needs the cluster id; `quorate status --json` of a member shows it");
     }
     let mut errors = Vec::new();
-    for (address, response) in others().zip(query_members(config, None, others())?) {
+    for (address, response) in peer_addresses().zip(query_members(config, None, peer_addresses())?) {
         match response {
             Ok((cluster, _)) => return Ok(cluster),
             Err(error) => errors.push(format!("{address}: {error}")),

@@ -83,18 +83,18 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
 
 /// Converts raw values into `Settings`. Also returns warnings for flags that have no effect.
 fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>)> {
-    let (mut settings, mut warnings, mut ignored) = (Settings::new(), Vec::new(), Vec::new());
+    let (mut settings, mut warnings, mut ignored_flags) = (Settings::new(), Vec::new(), Vec::new());
     for (flag, value) in raw.values {
         match flag.effect {
             Effect::Set(setter) => setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?,
             _ if value == flag.default => {}
-            Effect::Ignored => ignored.push(flag.name.to_owned()),
+            Effect::Ignored => ignored_flags.push(flag.name.to_owned()),
             Effect::Unsupported(hint) => warnings.push(format!("--{} has no effect: {hint}", flag.name)),
             Effect::Rejected(hint) => bail!("--{} is not supported: {hint}", flag.name),
         }
     }
-    if !ignored.is_empty() {
-        warnings.push(format!("ignoring tuning flags that do not apply: --{}", ignored.join(", --")));
+    if !ignored_flags.is_empty() {
+        warnings.push(format!("ignoring tuning flags that do not apply: --{}", ignored_flags.join(", --")));
     }
     if !raw.unknown.is_empty() {
         warnings.push(format!("ignoring unknown settings: {}", raw.unknown.join(", ")));

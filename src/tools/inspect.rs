@@ -40,11 +40,12 @@ fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: 
     let Some((base, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok()) else {
         return true;
     };
-    let loaded = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
-    let verdict = loaded.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
+    let load_result = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
+    let verdict =
+        load_result.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
     let (extents, bytes) = (root.extents.len(), root.total_bytes());
     out.push(format!("  the root of a checkpoint of {extents} extents, {bytes} bytes: {verdict}"));
-    loaded.is_ok()
+    load_result.is_ok()
 }
 
 /// Appends the lines of the report to `out`, and returns whether everything is intact. On error, `out` holds the findings so far.
@@ -189,10 +190,10 @@ mod tests {
         let bytes = disk.files.get_mut(&File::Segment(location.file)).unwrap();
         bytes[location.body_offset() as usize + 300] ^= 1;
         disk.files.get_mut(&File::Superblock).unwrap()[50] ^= 1;
-        let (before, mut lines) = (disk.files.clone(), Vec::new());
+        let (original_files, mut lines) = (disk.files.clone(), Vec::new());
         assert_eq!(describe(&mut disk, false, &mut lines), Ok(false));
         let text = lines.join("\n");
         assert_contains(&text, &["superblock copy 0 at 0: damaged", "batch 3: UNKNOWN, was durable once"]);
-        assert!(!text.contains("batch 4: intact") && disk.files == before);
+        assert!(!text.contains("batch 4: intact") && disk.files == original_files);
     }
 }

@@ -24,9 +24,9 @@ pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong a
     Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is unknown.\n\
     `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but needs attention.";
 
-/// There is no such key, or a condition does not hold.
+/// The exit status if there is no such key, or a condition does not hold.
 const EXIT_NO_MATCH: u8 = 3;
-/// The outcome is unknown.
+/// The exit status for a write whose outcome is unknown.
 pub const EXIT_UNKNOWN: u8 = 4;
 
 /// The arguments of one command, followed by those that all commands on keys share.

@@ -76,8 +76,8 @@ mod tests {
             let mut file = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut file);
             let text = String::from_utf8(file).unwrap();
-            let missing = names.iter().find(|name| !text.contains(name.rsplit('-').next().unwrap()));
-            assert_eq!(missing, None, "{shell}");
+            let missing_name = names.iter().find(|name| !text.contains(name.rsplit('-').next().unwrap()));
+            assert_eq!(missing_name, None, "{shell}");
             if shell == Shell::Bash {
                 let dir = tempfile::tempdir().unwrap();
                 let file = dir.path().join("quorate");

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Creates an empty file that only this user can read, and replaces a regular file at `path`.
 ///
-/// Another user may have prepared a file or a symbolic link there, so this function never opens an existing one.
+/// Another user may have prepared a file or a symbolic link at `path`, so this function never opens an existing file.
 pub fn create(path: &Path) -> io::Result<File> {
     if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
         fs::remove_file(path)?;

@@ -47,7 +47,7 @@ const IGNORED_KEYS: [&str; 16] = [
 struct ZooConfig {
     /// The settings, converted to arguments of `quorate serve`.
     args: config::Args,
-    /// Set if the file lists more than one server.
+    /// The servers, if the file lists more than one.
     ensemble: Option<Ensemble>,
     /// Whether SASL authentication is configured. The users are defined in a separate JAAS file.
     has_sasl: bool,

@@ -1,6 +1,6 @@
 //! Limits connections to the admin port, so that slow clients do not delay others.
 //!
-//! Connections that are sending a request or receiving a short response are evictable. Each has a deadline, and the oldest is
+//! A connection is *evictable* while it sends a request or receives a short response. It then has a deadline, and the oldest one is
 //! closed when there are too many. Slow clients therefore cannot delay a probe. Status requests are also evictable, because they
 //! may need no credentials. Requests that operate the cluster or read its data have a separate limit and are never evicted.
 
@@ -33,9 +33,9 @@ pub struct Admission {
 
 #[derive(Default)]
 struct Deadline {
-    /// `None` while the node executes a privileged request.
+    /// The time at which the connection expires, or `None` while the node executes a privileged request.
     time: Cell<Option<Instant>>,
-    evicted: Notify,
+    eviction_signal: Notify,
 }
 
 /// One connection's share of the limits. Dropping it releases that share.
@@ -62,7 +62,7 @@ impl Admission {
             && let Some((_, oldest)) = evictable.pop_first()
         {
             oldest.time.set(Some(Instant::now()));
-            oldest.evicted.notify_one();
+            oldest.eviction_signal.notify_one();
         }
         let position = self.next_position.replace(self.next_position.get() + 1);
         evictable.insert(position, deadline.clone());
@@ -109,7 +109,7 @@ impl Permit {
                     return None;
                 }
                 // Only an eviction moves the deadline to an earlier time, so `renew` does not have to wake this task.
-                let _ = time::timeout_at(deadline, self.deadline.evicted.notified()).await;
+                let _ = time::timeout_at(deadline, self.deadline.eviction_signal.notified()).await;
             }
         };
         async { Some(work.await) }.or(expiry).await
@@ -149,9 +149,9 @@ mod tests {
         let admission = Rc::new(Admission::default());
         let mut permits: Vec<_> = (0..PRIVILEGED_MAX).map(|_| admission.admit()).collect();
         assert!(permits.iter().all(Permit::try_make_privileged));
-        let extra = admission.admit();
-        assert!(!extra.try_make_privileged());
+        let extra_permit = admission.admit();
+        assert!(!extra_permit.try_make_privileged());
         permits.pop();
-        assert!(extra.try_make_privileged());
+        assert!(extra_permit.try_make_privileged());
     }
 }

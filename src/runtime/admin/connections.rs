@@ -115,11 +115,11 @@ impl Backend {
     pub async fn connections(&self, sort_key: SortKey) -> Result<Value, NodeError> {
         let peers = self.node_client.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
-        let (local, results) =
+        let (local_report, results) =
             zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT)).await;
-        let unreachable: Vec<u8> =
+        let unreachable_ids: Vec<u8> =
             peers.iter().zip(&results).filter(|(_, result)| result.is_err()).map(|(member, _)| member.id.0).collect();
-        let reports: Vec<Value> = results.into_iter().flatten().chain([local]).collect();
+        let reports: Vec<Value> = results.into_iter().flatten().chain([local_report]).collect();
         let mut doors: BTreeMap<&str, u64> = BTreeMap::new();
         for (door, count) in reports.iter().filter_map(|report| report["protocols"].as_object()).flatten() {
             *doors.entry(door).or_default() += count.as_u64().unwrap_or(0);
@@ -127,6 +127,6 @@ impl Backend {
         let mut rows: Vec<&Value> = reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
         rows.truncate(ROWS_MAX);
-        Ok(json!({ "rows": rows, "protocols": doors, "unreachable": unreachable }))
+        Ok(json!({ "rows": rows, "protocols": doors, "unreachable": unreachable_ids }))
     }
 }

@@ -1,5 +1,5 @@
-//! Protects against cross-site request forgery, in which a browser sends a request with its user's certificate or from inside the
-//! network. Other clients send neither `Origin` nor `Sec-Fetch-Site`.
+//! Protects against cross-site request forgery, in which a foreign page makes a browser send a request with its user's certificate
+//! or from inside the network. Only browsers send the headers `Origin` and `Sec-Fetch-Site`.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -71,14 +71,14 @@ impl Findings {
 
     fn check_quorum(&mut self, members: &[MemberStatus], leader: Option<u64>) {
         let voters: Vec<&MemberStatus> = members.iter().filter(|node| node.member.role == Role::Voter).collect();
-        let reachable = voters.iter().filter(|node| node.report.is_ok()).count();
+        let reachable_count = voters.iter().filter(|node| node.report.is_ok()).count();
         let voter_count = voters.len();
         let quorum = voter_count / 2 + 1;
-        let is_quorum_lost = reachable < quorum && voter_count > 0;
+        let is_quorum_lost = reachable_count < quorum && voter_count > 0;
         if is_quorum_lost {
             self.critical(
                 format!(
-                    "{reachable} of {voter_count} voters respond, and {quorum} are needed: nothing can be written."
+                    "{reachable_count} of {voter_count} voters respond, and {quorum} are needed: nothing can be written."
                 ),
                 "Restart the other voters, or check the network between them.",
             );
@@ -97,7 +97,7 @@ impl Findings {
         }
         for node in members {
             let Err(error) = &node.report else { continue };
-            let impact = match reachable.saturating_sub(quorum) {
+            let impact = match reachable_count.saturating_sub(quorum) {
                 _ if is_quorum_lost => String::new(),
                 _ if node.member.role == Role::Learner => " It is a learner, so writes do not wait for it.".into(),
                 0 => " If one more voter fails, nothing can be written.".into(),
@@ -208,12 +208,12 @@ impl Findings {
         }
     }
 
-    /// Adds the problems that the doors report. They concern replicated state, so duplicates from several nodes are removed.
+    /// Adds the problems that the doors report. Several nodes report the same problem, so duplicates are removed.
     fn check_doors(&mut self, members: &[MemberStatus]) {
-        let mut seen: Vec<&Value> = Vec::new();
+        let mut problems: Vec<&Value> = Vec::new();
         for problem in reports(members).flat_map(|report| json::items(&report["problems"])) {
-            if !seen.contains(&problem) {
-                seen.push(problem);
+            if !problems.contains(&problem) {
+                problems.push(problem);
                 self.critical(problem[0].as_str().unwrap_or_default(), problem[1].as_str().unwrap_or_default());
             }
         }
@@ -223,8 +223,8 @@ impl Findings {
 /// Capitalizes the first letter and appends a full stop.
 fn to_sentence(text: &str) -> String {
     let mut chars = text.chars();
-    let first = chars.next().into_iter().flat_map(char::to_uppercase);
-    first.chain(chars).collect::<String>().trim_end_matches('.').to_owned() + "."
+    let first_letter = chars.next().into_iter().flat_map(char::to_uppercase);
+    first_letter.chain(chars).collect::<String>().trim_end_matches('.').to_owned() + "."
 }
 
 #[cfg(test)]
@@ -268,13 +268,13 @@ mod tests {
             ("reload_errors", json!(["a.pem: it is empty"]), "previous version: a.pem"),
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
-            let faulty = healthy_member(2, |report| report["status"][key] = value);
-            let findings = findings_for(&[healthy(1), faulty, healthy(3)], Some(1));
+            let faulty_member = healthy_member(2, |report| report["status"][key] = value);
+            let findings = findings_for(&[healthy(1), faulty_member, healthy(3)], Some(1));
             assert_eq!(findings.len(), usize::from(!expected_text.is_empty()), "{key}: {findings:?}");
             assert!(findings.iter().all(|(_, message)| message.contains(expected_text)), "{key}: {findings:?}");
         }
-        let skewed = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
-        assert!(findings_for(&[healthy(1), skewed, healthy(3)], Some(1))[0].1.contains("2.5 s behind"));
+        let skewed_member = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
+        assert!(findings_for(&[healthy(1), skewed_member, healthy(3)], Some(1))[0].1.contains("2.5 s behind"));
         let alarm = |id| healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]));
         let findings = findings_for(&[alarm(1), alarm(2), healthy(3)], Some(1));
         assert_eq!(findings, [(Severity::Critical, "It is full.".into())]);

@@ -59,12 +59,12 @@ impl Heatmap {
 
     /// Encodes the heatmap as `[[column, [row, count, row, count, ...]], ...]`, omitting empty columns and rows.
     pub fn to_json(&self) -> Value {
-        let first = self.newest_column + 1 - self.columns.len() as u64;
+        let first_column = self.newest_column + 1 - self.columns.len() as u64;
         let pairs = |column: &Column| {
             let rows = column.iter().enumerate().filter(|(_, count)| **count > 0);
             rows.flat_map(|(row, count)| [row as u32, *count]).collect::<Vec<_>>()
         };
-        let columns = (first..).zip(&self.columns).map(|(column_id, column)| (column_id, pairs(column)));
+        let columns = (first_column..).zip(&self.columns).map(|(column_id, column)| (column_id, pairs(column)));
         json!(columns.filter(|(_, pairs)| !pairs.is_empty()).collect::<Vec<_>>())
     }
 }
@@ -106,18 +106,18 @@ mod tests {
         node_a.add(1_000_030, &[(u64::MAX, 1)]);
         node_b.add(1_000_005, &[(20_000, 5)]);
         let (node_a, node_b) = (node_a.to_json(), node_b.to_json());
-        let merged = merge([&node_a, &node_b].into_iter(), 1_000_040);
-        let counts = merged["counts"].as_array().unwrap();
+        let heatmap = merge([&node_a, &node_b].into_iter(), 1_000_040);
+        let counts = heatmap["counts"].as_array().unwrap();
         assert_eq!((counts.len(), &counts[0][0], &counts[0][1][0]), (2, &json!(100_000), &json!(8)));
         assert_eq!((&counts[0][1][12], &counts[1][1][ROWS - 1]), (&json!(3), &json!(1)));
-        let bound = merged["bounds"][12].as_f64().unwrap();
+        let bound = heatmap["bounds"][12].as_f64().unwrap();
         assert!((0.001..0.0015).contains(&bound), "{bound}");
 
         let mut full_hour = Heatmap::default();
         (0..5_000).for_each(|second| full_hour.add(second * 10, &[(1, 1)]));
         full_hour.add(49_900, &[(1, 1)]); // The clock was set back.
-        let first = full_hour.to_json()[0][0].as_u64();
-        assert_eq!((full_hour.columns.len(), first), (COLUMNS, Some(5_000 - COLUMNS as u64)));
+        let first_column = full_hour.to_json()[0][0].as_u64();
+        assert_eq!((full_hour.columns.len(), first_column), (COLUMNS, Some(5_000 - COLUMNS as u64)));
         full_hour.add(u64::MAX / 2, &[(1, 1)]);
         assert_eq!((full_hour.columns.len(), full_hour.to_json().as_array().unwrap().len()), (COLUMNS, 1));
         full_hour.add(7, &[(1, 1)]);

@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn a_ready_node_has_a_leader_and_has_caught_up() {
-        let healthy = Status {
+        let ready_status = Status {
             leader: Some(NodeId(2)),
             serving: true,
             is_bootstrapped: true,
@@ -343,29 +343,29 @@ mod tests {
             applied: Index(19_950),
             ..Status::default()
         };
-        assert_eq!(readyz(Ok(healthy.clone())).code, 200);
-        assert_eq!(readyz(Ok(Status { applied: Index(5), ..healthy.clone() })).code, 503);
-        assert_eq!(readyz(Ok(Status { leader_commit: Index(99_999), ..healthy.clone() })).code, 503);
-        assert_eq!(readyz(Ok(Status { leader: None, ..healthy.clone() })).code, 503);
-        let deadlocked =
-            Status { leader: None, election_deadlock: Some("nobody can lead: why".into()), ..healthy.clone() };
-        assert!(readyz(Ok(deadlocked.clone())).body.contains("nobody can lead"));
-        assert_eq!(status_json(&deadlocked, &FileStatus::default())["election_deadlock"], "nobody can lead: why");
-        let full = DiskStatus { is_full: true, ..DiskStatus::default() };
-        for disk in [full, DiskStatus { rejects_writes: true, ..full }] {
-            let reply = readyz(Ok(Status { disk, ..healthy.clone() }));
+        assert_eq!(readyz(Ok(ready_status.clone())).code, 200);
+        assert_eq!(readyz(Ok(Status { applied: Index(5), ..ready_status.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { leader_commit: Index(99_999), ..ready_status.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { leader: None, ..ready_status.clone() })).code, 503);
+        let deadlock_status =
+            Status { leader: None, election_deadlock: Some("nobody can lead: why".into()), ..ready_status.clone() };
+        assert!(readyz(Ok(deadlock_status.clone())).body.contains("nobody can lead"));
+        assert_eq!(status_json(&deadlock_status, &FileStatus::default())["election_deadlock"], "nobody can lead: why");
+        let full_disk = DiskStatus { is_full: true, ..DiskStatus::default() };
+        for disk in [full_disk, DiskStatus { rejects_writes: true, ..full_disk }] {
+            let reply = readyz(Ok(Status { disk, ..ready_status.clone() }));
             assert!(reply.code == 200 && reply.body.contains("full"), "{reply:?}");
         }
         // Regression: with slow disks, a leader was reported ready before its first batch was durable, and then rejected clients.
-        assert_eq!(readyz(Ok(Status { serving: false, ..healthy.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { serving: false, ..ready_status.clone() })).code, 503);
         // Not ready, because if a founding member failed now, all other members would have to wait for it.
-        assert_eq!(readyz(Ok(Status { is_bootstrapped: false, ..healthy.clone() })).code, 503);
-        let removed = readyz(Ok(Status { removed: true, ..healthy.clone() }));
+        assert_eq!(readyz(Ok(Status { is_bootstrapped: false, ..ready_status.clone() })).code, 503);
+        let removed = readyz(Ok(Status { removed: true, ..ready_status.clone() }));
         assert!(removed.code == 503 && removed.body.contains("removed"));
-        assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..healthy.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..ready_status.clone() })).code, 503);
         assert_eq!(readyz(Err(NodeError::Unresponsive)).code, 503);
         let replica_stats = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
-        let json = status_json(&Status { replica_stats, ..healthy }, &FileStatus::default());
+        let json = status_json(&Status { replica_stats, ..ready_status }, &FileStatus::default());
         assert_eq!(["damaged_superblocks", "lag", "leader"].map(|key| &json[key]), [1, 50, 2]);
     }
 }

@@ -119,13 +119,13 @@ impl LatencyTrackers {
 
 /// Merges the latency samples of several nodes into one histogram.
 pub fn merge_histograms<'a>(entries: impl Iterator<Item = &'a Value>) -> Histogram<u64> {
-    let mut merged = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid");
+    let mut histogram = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid");
     for pair in entries.filter_map(Value::as_array).flatten() {
         if let (Some(nanos), Some(count)) = (pair[0].as_u64(), pair[1].as_u64()) {
-            merged.saturating_record_n(nanos, count);
+            histogram.saturating_record_n(nanos, count);
         }
     }
-    merged
+    histogram
 }
 
 #[cfg(test)]

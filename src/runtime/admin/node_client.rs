@@ -44,7 +44,7 @@ pub struct NodeClient {
     waker: Arc<LoopWaker>,
     last_request_id: Cell<u64>,
     /// The requests whose caller is still waiting, by request id. Each holds its response once that arrives.
-    pending: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
+    pending_requests: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
     /// The status, shared by all probes.
     cached_status: ResponseCache<Result<Status, NodeError>>,
 }
@@ -54,7 +54,7 @@ struct PendingGuard<'a>(&'a NodeClient, u64);
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.0.pending.borrow_mut().remove(&self.1);
+        self.0.pending_requests.borrow_mut().remove(&self.1);
     }
 }
 
@@ -69,7 +69,7 @@ impl NodeClient {
             responses: RefCell::new(responses),
             waker,
             last_request_id: Cell::new(0),
-            pending: RefCell::default(),
+            pending_requests: RefCell::default(),
             cached_status: ResponseCache::new(STATUS_MAX_AGE),
         }
     }
@@ -96,15 +96,15 @@ impl NodeClient {
         if self.requests.borrow().free_slots() == 0 {
             return Err(NodeError::Unresponsive);
         }
-        self.pending.borrow_mut().insert(request_id, None);
+        self.pending_requests.borrow_mut().insert(request_id, None);
         let _guard = PendingGuard(self, request_id);
         self.requests.borrow_mut().send((request_id, request));
         self.waker.wake();
         let (mut elapsed, mut interval) = (Duration::ZERO, Duration::from_micros(100));
         loop {
             self.dispatch_responses();
-            let received = self.pending.borrow_mut().get_mut(&request_id).and_then(Option::take);
-            if let Some(response) = received {
+            let response = self.pending_requests.borrow_mut().get_mut(&request_id).and_then(Option::take);
+            if let Some(response) = response {
                 return Ok(response);
             }
             if elapsed >= timeout {
@@ -120,7 +120,7 @@ impl NodeClient {
     fn dispatch_responses(&self) {
         let mut responses = self.responses.borrow_mut();
         while let Some((request_id, response)) = responses.try_recv() {
-            if let Some(slot) = self.pending.borrow_mut().get_mut(&request_id) {
+            if let Some(slot) = self.pending_requests.borrow_mut().get_mut(&request_id) {
                 *slot = Some(response);
             }
         }

@@ -52,12 +52,12 @@ impl Backend {
     /// The status of all members.
     pub async fn cluster_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
-        let local = self.local_status().await?;
+        let local_report = self.local_status().await?;
         let (config, is_local) = (&status.config, |id: NodeId| id == status.node);
         let mut reports = self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
         let to_status = |member: &Member| {
             let report = if is_local(member.id) {
-                Ok(local.clone())
+                Ok(local_report.clone())
             } else {
                 reports.next().expect("each other member was queried")
             };
@@ -67,7 +67,7 @@ impl Backend {
         if !config.members().iter().any(|member| is_local(member.id)) {
             // Show this node even though it is still joining or has been removed.
             let member = Member::new(status.node, Default::default(), Role::Learner, "");
-            statuses.push(MemberStatus { member, report: Ok(local) });
+            statuses.push(MemberStatus { member, report: Ok(local_report) });
         }
         let expiry_cutoff = date::format(clock::wall_ms() + findings::EXPIRY_WARNING_MS);
         Ok(cluster_json(status.node, &statuses, &expiry_cutoff))
@@ -243,8 +243,8 @@ pub mod tests {
 
     #[test]
     fn members_are_listed_together_and_their_operations_are_summed() {
-        let lagging = healthy_member(2, |report| report["status"]["applied"] = 860.into());
-        let page = cluster_json(NodeId(2), &[healthy_member(1, |_| {}), lagging, unreachable_member(3)], "");
+        let lagging_member = healthy_member(2, |report| report["status"]["applied"] = 860.into());
+        let page = cluster_json(NodeId(2), &[healthy_member(1, |_| {}), lagging_member, unreachable_member(3)], "");
         let roles: Vec<_> = page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
         assert_eq!(roles, [Some("leader"), Some("follower"), Some("unreachable")]);
         assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));

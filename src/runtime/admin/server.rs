@@ -29,7 +29,7 @@ const CLUSTER_CACHE_TTL: Nanos = Nanos(900_000_000);
 pub struct Server {
     pub backend: Backend,
     audit: RefCell<Audit>,
-    /// Shared by all open dashboards.
+    /// The cluster status, which all open dashboards share.
     cluster_cache: ResponseCache<Result<Value, NodeError>>,
 }
 
@@ -44,9 +44,9 @@ pub struct Client {
 /// An authorized request.
 pub struct Job {
     route: Route,
-    /// The name in `ENDPOINTS`. In contrast to the request line, it contains no text from the client.
+    /// The name in `ENDPOINTS`. Unlike the request line, this name contains no text from the client.
     endpoint: &'static str,
-    /// `None` for a public endpoint.
+    /// The required permission, or `None` for a public endpoint.
     permission: Option<Permission>,
     pub request_line: String,
 }

@@ -95,9 +95,9 @@ impl Backend {
 
     async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, TraceError> {
         let peers = self.node_client.cached_status().await?.other_members();
-        let local = self.local_traces(selector).await?;
+        let local_response = self.local_traces(selector).await?;
         let results = self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
-        let responses = results.iter().flatten().chain([&local]);
+        let responses = results.iter().flatten().chain([&local_response]);
         Ok(responses.flat_map(|response| super::json::items(&response["traces"])).cloned().collect())
     }
 }
@@ -147,9 +147,9 @@ mod tests {
         let indexes =
             |traces: &[Value]| traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>();
         assert_eq!((indexes(&batches), indexes(&leader_traces(traces.clone(), true))), (vec![8, 7, 9], vec![9, 8, 7]));
-        let joined = join_member_traces(batches, &traces);
-        assert_eq!(joined[1]["members"][0]["total"], 0.09);
-        assert_eq!(joined[0]["members"], json!([]));
-        assert_eq!(joined[0]["longest"], json!({ "step": "apply", "node": 1, "duration": 0.04 }));
+        let joined_traces = join_member_traces(batches, &traces);
+        assert_eq!(joined_traces[1]["members"][0]["total"], 0.09);
+        assert_eq!(joined_traces[0]["members"], json!([]));
+        assert_eq!(joined_traces[0]["longest"], json!({ "step": "apply", "node": 1, "duration": 0.04 }));
     }
 }

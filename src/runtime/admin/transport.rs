@@ -81,16 +81,16 @@ impl Drop for Connection {
     /// Writes the audit line of a download.
     fn drop(&mut self) {
         let Some((client, request_line, length)) = self.download.take() else { return };
-        let sent = self.downloaded_bytes.get();
-        let result = if self.is_flushed.get() && sent == length { "done" } else { "failed" };
-        client.audit_event(&request_line).log(result, &format!("{sent} of {length} bytes were sent"));
+        let sent_bytes = self.downloaded_bytes.get();
+        let result = if self.is_flushed.get() && sent_bytes == length { "done" } else { "failed" };
+        client.audit_event(&request_line).log(result, &format!("{sent_bytes} of {length} bytes were sent"));
     }
 }
 
 impl Connection {
     async fn respond(self: Rc<Self>, request: hyper::Request<Incoming>) -> io::Result<Response> {
         let (head, body) = request.into_parts();
-        // No route reads a body. It is discarded, so that the connection can serve the next request.
+        // No route reads a body. Discard the body, so that the connection can serve the next request.
         let rejection = match body.size_hint().exact() {
             None => Some(Reply::error(400, "chunked bodies are not supported")),
             Some(length) if length > REQUEST_BYTES_MAX as u64 => {
@@ -138,7 +138,7 @@ impl Connection {
 
     fn download_response(self: &Rc<Self>, download: Box<Download>) -> Response {
         let length = download.length();
-        // hyper asks for a chunk only when it has sent the previous one, so each request for a chunk shows progress.
+        // hyper polls for a chunk only after it has sent the previous one, so each poll means that the client made progress.
         let chunks = stream::unfold((download, self.clone()), |(mut download, connection)| async move {
             let chunk = download.next_chunk().await?;
             connection.permit.renew();

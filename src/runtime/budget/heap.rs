@@ -99,19 +99,19 @@ unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
         return;
     }
     // A glibc chunk has an 8-byte header, is a multiple of 16 bytes, and has at least 32 bytes.
-    let mut pending = UNFLUSHED_BYTES.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
-    if pending.abs() >= FLUSH_THRESHOLD.get() {
-        ALLOCATED[0].fetch_add(std::mem::take(&mut pending), Ordering::Relaxed);
+    let mut unflushed_bytes = UNFLUSHED_BYTES.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
+    if unflushed_bytes.abs() >= FLUSH_THRESHOLD.get() {
+        ALLOCATED[0].fetch_add(std::mem::take(&mut unflushed_bytes), Ordering::Relaxed);
     }
-    UNFLUSHED_BYTES.set(pending);
+    UNFLUSHED_BYTES.set(unflushed_bytes);
 }
 
 /// The system's allocator, with a count of the bytes in use.
 pub struct CountingAllocator;
 
 // SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without knowing its layout. A cached
-// block has been freed by its owner. It is handed out once, and only for a layout whose size and alignment it satisfies. Nothing
-// here allocates or panics.
+// block has been freed by its owner. The cache returns it once, and only for a layout whose size and alignment it satisfies.
+// These methods neither allocate recursively nor panic.
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, mut layout: Layout) -> *mut u8 {
@@ -193,16 +193,16 @@ pub fn configure(compact_threshold: u64, cache_bytes: u64) {
 /// count at their recent peak. Otherwise cached table pages (leaves) would fill the budget between two peaks. The next peak would
 /// then exceed the budget, because evicting leaves does not shrink the heap.
 pub fn allocated() -> u64 {
-    let [small, large] = ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
+    let [small_bytes, large_bytes] = ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
     let peak = LARGE_PEAK.load(Ordering::Relaxed);
-    if large > peak {
-        LARGE_PEAK.store(large, Ordering::Relaxed);
+    if large_bytes > peak {
+        LARGE_PEAK.store(large_bytes, Ordering::Relaxed);
     }
-    if small + large > COMPACT_THRESHOLD.load(Ordering::Relaxed) {
+    if small_bytes + large_bytes > COMPACT_THRESHOLD.load(Ordering::Relaxed) {
         COMPACT_THRESHOLD.store(i64::MAX, Ordering::Relaxed);
         enable_compact_mode();
     }
-    (small + large.max(peak)).max(0) as u64
+    (small_bytes + large_bytes.max(peak)).max(0) as u64
 }
 
 /// Decays the recorded peak of large allocations. Call this every few seconds.
@@ -226,11 +226,11 @@ mod tests {
 
     #[test]
     fn the_cache_matches_size_and_alignment_and_evicts_the_oldest_block() {
-        let (mut cache, mut freed) = (BlockCache::new(300), Vec::new());
+        let (mut cache, mut freed_addresses) = (BlockCache::new(300), Vec::new());
         for (address, size) in [(0x1000, 100), (0x2000, 100), (0x3010, 100), (0x4000, 50)] {
-            cache.put(address, size, |evicted| freed.push(evicted));
+            cache.put(address, size, |evicted| freed_addresses.push(evicted));
         }
-        assert_eq!(freed, [0x1000]);
+        assert_eq!(freed_addresses, [0x1000]);
         let mut take = |size, align| cache.take(Layout::from_size_align(size, align).unwrap());
         assert_eq!([take(101, 8), take(60, 8)], [None, None]);
         assert_eq!([take(90, 4096), take(90, 4096), take(90, 8)], [Some(0x2000), None, Some(0x3010)]);
@@ -242,28 +242,28 @@ mod tests {
     fn blocks_keep_their_bytes_and_their_count_through_reuse() {
         configure(0, 4 << 20);
         IS_COMPACT.store(true, Ordering::Relaxed);
-        let (mut rng, mut live) = (quorate_base::Rng::new(1), Vec::<(*mut u8, Layout, u8)>::new());
+        let (mut rng, mut live_blocks) = (quorate_base::Rng::new(1), Vec::<(*mut u8, Layout, u8)>::new());
         for round in 0..3000 {
             let size = 1 + rng.below([1000, 100_000, 1_500_000][round % 3]) as usize;
             // SAFETY: each block is used within its layout, and freed once.
             unsafe {
-                if live.len() < 20 {
+                if live_blocks.len() < 20 {
                     let layout = Layout::from_size_align(size, [8, 4096][round % 2]).unwrap();
                     let ptr = CountingAllocator.alloc(layout);
                     assert!(ptr.addr().is_multiple_of(layout.align()));
                     ptr.write_bytes(round as u8, size);
-                    live.push((ptr, layout, round as u8));
+                    live_blocks.push((ptr, layout, round as u8));
                     continue;
                 }
-                let (ptr, layout, byte) = live.swap_remove(rng.below(20) as usize);
+                let (ptr, layout, byte) = live_blocks.swap_remove(rng.below(20) as usize);
                 let ptr = CountingAllocator.realloc(ptr, layout, size);
-                let preserved = std::slice::from_raw_parts(ptr, size.min(layout.size()));
-                assert!(preserved.iter().rev().step_by(61).all(|actual| *actual == byte));
+                let preserved_bytes = std::slice::from_raw_parts(ptr, size.min(layout.size()));
+                assert!(preserved_bytes.iter().rev().step_by(61).all(|actual| *actual == byte));
                 CountingAllocator.dealloc(ptr, Layout::from_size_align(size, layout.align()).unwrap());
             }
         }
         // SAFETY: each remaining block is freed once, with its own layout.
-        live.into_iter().for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
+        live_blocks.into_iter().for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
         assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), block_cache().bytes as i64);
 
         // A short-lived thread frees what this thread has allocated.

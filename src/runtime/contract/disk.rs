@@ -9,8 +9,8 @@ fn disk_requests_are_executed_and_failures_are_reported() {
     for runtime in RUNTIMES {
         let temp_dir = testkit::temp_dir();
         let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
-        let (segment, missing) = (File::Segment(1), File::Snapshot(Index(9)));
-        let (old, new) = (File::Snapshot(Index(2)), File::Snapshot(Index(3)));
+        let (segment, missing_file) = (File::Segment(1), File::Snapshot(Index(9)));
+        let (old_snapshot, new_snapshot) = (File::Snapshot(Index(2)), File::Snapshot(Index(3)));
         let blocks: Vec<Block> = (0..16).map(|n| Block::from_slice(&random_bytes(n, 60_000))).collect();
         let contents: Vec<u8> = blocks.iter().flat_map(|b| b.padded().to_vec()).collect();
         let writes = (0..).zip(&blocks).map(|(n, b)| (segment, n * 61_440, b.clone())).collect();
@@ -21,20 +21,20 @@ fn disk_requests_are_executed_and_failures_are_reported() {
             DiskOp::Writes(writes),
             DiskOp::Read(segment, 0, contents.len()),
             DiskOp::Read(segment, 1 << 20, 4096),
-            DiskOp::Read(missing, 0, 4096),
-            DiskOp::Write(missing, 0, blocks[0].clone()),
+            DiskOp::Read(missing_file, 0, 4096),
+            DiskOp::Write(missing_file, 0, blocks[0].clone()),
             DiskOp::Remove(segment),
             DiskOp::Read(segment, 0, 4096),
             // A new snapshot reuses the file of a removed snapshot, and must be truncated to its own length.
-            DiskOp::Create(old, 0),
-            DiskOp::Write(old, 0, blocks[0].clone()),
-            DiskOp::Remove(old),
-            DiskOp::Create(new, 0),
-            DiskOp::Read(new, 4096, 4096),
-            DiskOp::Write(new, 0, blocks[1].clone()),
-            DiskOp::Truncate(new, 8192),
-            DiskOp::Read(new, 4096, 4096),
-            DiskOp::Read(new, 8192, 4096),
+            DiskOp::Create(old_snapshot, 0),
+            DiskOp::Write(old_snapshot, 0, blocks[0].clone()),
+            DiskOp::Remove(old_snapshot),
+            DiskOp::Create(new_snapshot, 0),
+            DiskOp::Read(new_snapshot, 4096, 4096),
+            DiskOp::Write(new_snapshot, 0, blocks[1].clone()),
+            DiskOp::Truncate(new_snapshot, 8192),
+            DiskOp::Read(new_snapshot, 4096, 4096),
+            DiskOp::Read(new_snapshot, 8192, 4096),
         ];
         let stage = TestStage { script, ..TestStage::default() };
         let waker = LoopWaker::new().unwrap();

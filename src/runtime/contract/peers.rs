@@ -42,9 +42,9 @@ fn a_peer_that_is_only_slow_keeps_its_link() {
             let bytes = &bytes;
             s.spawn(move || out.write_all(bytes).unwrap());
             std::thread::sleep(Duration::from_secs(5));
-            let mut echoed = vec![0; bytes.len()];
-            stream.read_exact(&mut echoed).unwrap();
-            assert!(&echoed == bytes, "bytes were lost, repeated or swapped");
+            let mut echo = vec![0; bytes.len()];
+            stream.read_exact(&mut echo).unwrap();
+            assert!(&echo == bytes, "bytes were lost, repeated or swapped");
         });
         harness.stop();
     }

@@ -60,12 +60,12 @@ mod tests {
     fn a_directory_keeps_its_key() {
         let temp_dir = tempfile::tempdir().unwrap();
         let fingerprint = |dir: &DataDir| dir.key().unwrap().unwrap().fingerprint();
-        let first = fingerprint(&DataDir::open(temp_dir.path()).unwrap());
+        let first_fingerprint = fingerprint(&DataDir::open(temp_dir.path()).unwrap());
         let dir = DataDir::open(temp_dir.path()).unwrap();
-        assert_eq!(fingerprint(&dir), first);
+        assert_eq!(fingerprint(&dir), first_fingerprint);
         let file = temp_dir.path().join(KEY_FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_ne!(dir.generate_key().unwrap().unwrap().fingerprint(), first);
+        assert_ne!(dir.generate_key().unwrap().unwrap().fingerprint(), first_fingerprint);
         fs::write(&file, "short").unwrap();
         assert!(dir.key().unwrap_err().to_string().contains("5 bytes"));
     }

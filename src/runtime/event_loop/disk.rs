@@ -1,8 +1,8 @@
 //! The event loop's implementation of `Disk`: concurrent direct reads and synced direct writes.
 //!
-//! Neither files nor buffers are registered with io_uring. According to `bench append`, that would save about 2 us of the 18 us
-//! of CPU per write, a cost that a whole batch shares. But it would pin the log's memory, which counts against the locked-memory
-//! limit.
+//! Neither files nor buffers are registered with io_uring. According to `bench append`, registration would save about 2 us of the
+//! 18 us of CPU per write, and a whole batch shares that cost. It would also pin the log's memory, which counts against the
+//! locked-memory limit.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -42,7 +42,7 @@ struct Op {
     file: File,
     offset: u64,
     /// The number of bytes read or written so far.
-    transferred: usize,
+    transferred_bytes: usize,
     len: usize,
     payload: Payload,
     /// Keeps the file open while the kernel works on it, even if it is renamed or removed.
@@ -163,7 +163,7 @@ impl EventLoop {
         );
         match self.files().handle(file) {
             Ok(handle) => {
-                let slot = self.files().insert(Op { token, file, offset, transferred: 0, len, payload, handle });
+                let slot = self.files().insert(Op { token, file, offset, transferred_bytes: 0, len, payload, handle });
                 self.submit_op(slot);
             }
             Err(e) => {
@@ -176,16 +176,18 @@ impl EventLoop {
     fn submit_op(&mut self, slot: u32) {
         let files = self.files.as_mut().expect("`begin_op` has checked this");
         let op = files.ops[slot as usize].as_mut().expect("the slot holds a pending operation");
-        let (len, offset) = (op.len - op.transferred, op.offset + op.transferred as u64);
+        let (len, offset) = (op.len - op.transferred_bytes, op.offset + op.transferred_bytes as u64);
         let request = match &mut op.payload {
-            Payload::Write(block) => Request::Write { buf: block.padded()[op.transferred..].as_ptr(), len, offset },
+            Payload::Write(block) => {
+                Request::Write { buf: block.padded()[op.transferred_bytes..].as_ptr(), len, offset }
+            }
             Payload::MergedWrites(blocks, iovecs) => {
-                let mut transferred = op.transferred;
+                let mut transferred_bytes = op.transferred_bytes;
                 iovecs.clear();
                 for (_, block) in blocks {
                     let bytes = block.padded();
-                    let remaining = &bytes[transferred.min(bytes.len())..];
-                    transferred -= bytes.len() - remaining.len();
+                    let remaining = &bytes[transferred_bytes.min(bytes.len())..];
+                    transferred_bytes -= bytes.len() - remaining.len();
                     if !remaining.is_empty() {
                         let iov_base = remaining.as_ptr().cast_mut().cast();
                         iovecs.push(libc::iovec { iov_base, iov_len: remaining.len() });
@@ -193,7 +195,9 @@ impl EventLoop {
                 }
                 Request::WriteVectored { iovecs: iovecs.as_ptr(), count: iovecs.len(), offset }
             }
-            Payload::Read(buf) => Request::Read { buf: buf.bytes_mut()[op.transferred..].as_mut_ptr(), len, offset },
+            Payload::Read(buf) => {
+                Request::Read { buf: buf.bytes_mut()[op.transferred_bytes..].as_mut_ptr(), len, offset }
+            }
         };
         // SAFETY: the operation stays in `ops` until its completion, and owns its file handle and its memory. That memory is
         // either immutable blocks with their iovecs, or a read buffer that has no other user.
@@ -205,19 +209,19 @@ impl EventLoop {
         self.disk_pending -= 1;
         let op = self.files().ops[completion.slot as usize].as_mut().expect("the slot holds a pending operation");
         if completion.result > 0 {
-            op.transferred += completion.result as usize;
+            op.transferred_bytes += completion.result as usize;
             // Continue a short transfer only at a page boundary, because direct I/O requires alignment.
-            if op.transferred < op.len && op.transferred.is_multiple_of(PAGE) {
+            if op.transferred_bytes < op.len && op.transferred_bytes.is_multiple_of(PAGE) {
                 return self.submit_op(completion.slot);
             }
         }
         let op = self.files().take(completion.slot);
-        let result = if op.transferred == op.len {
+        let result = if op.transferred_bytes == op.len {
             Ok(())
         } else {
             let error = match completion.result {
                 ..0 => io::Error::from_raw_os_error(-completion.result),
-                _ => io::Error::other(format!("only {} of {} bytes were transferred", op.transferred, op.len)),
+                _ => io::Error::other(format!("only {} of {} bytes were transferred", op.transferred_bytes, op.len)),
             };
             Err(disk_fault(op.payload.op_name(), op.file, op.offset, error))
         };

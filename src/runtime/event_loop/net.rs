@@ -82,7 +82,7 @@ impl Net for EventLoop {
         if !socket.is_receiving {
             self.start_receive(slot);
         }
-        self.lingering.push_back((clock::now().plus(LINGER), conn));
+        self.close_deadlines.push_back((clock::now().plus(LINGER), conn));
     }
 
     fn submit(&mut self) {
@@ -102,7 +102,7 @@ impl Net for EventLoop {
         socket.pending_ops += 1;
         // SAFETY: the address stays in its box until the slot is released, after the last completion.
         unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
-        self.dialling.push_back((clock::now().plus(self.dial_timeout), self.sockets.conn_id(slot)));
+        self.dial_deadlines.push_back((clock::now().plus(self.dial_timeout), self.sockets.conn_id(slot)));
     }
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
@@ -125,17 +125,21 @@ impl EventLoop {
     }
 
     pub(super) fn on_datagrams<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
-        let (socket, mut received) = (completion.slot as usize, std::mem::take(&mut self.received));
-        self.datagrams.receive(socket, &mut received);
+        let (socket, mut received_datagrams) = (completion.slot as usize, std::mem::take(&mut self.received_datagrams));
+        self.datagrams.receive(socket, &mut received_datagrams);
         if !completion.has_more {
             self.await_datagrams(socket);
         }
-        if !received.is_empty() {
+        if !received_datagrams.is_empty() {
             let listener_id = self.datagrams.listener(socket);
-            stage_group.on_net(now, NetEvent::Datagrams { listener: listener_id, datagrams: &received }, self);
+            stage_group.on_net(
+                now,
+                NetEvent::Datagrams { listener: listener_id, datagrams: &received_datagrams },
+                self,
+            );
         }
-        received.clear();
-        self.received = received;
+        received_datagrams.clear();
+        self.received_datagrams = received_datagrams;
     }
 
     pub(super) fn on_accept<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
@@ -160,10 +164,10 @@ impl EventLoop {
         let class = if listener_id == Listener::PEERS { ConnClass::Peer } else { ConnClass::Client };
         if class == ConnClass::Client {
             socket::limit_unsent(fd.as_fd());
-            if let Some(evicted) = self.sockets.evict() {
+            if let Some(evicted_slot) = self.sockets.evict() {
                 self.counters.accepts_rejected.add(1);
-                self.sockets.get_mut(evicted).paused_input = Vec::new();
-                self.on_closed(now, evicted, CloseReason::Broken, stage_group);
+                self.sockets.get_mut(evicted_slot).paused_input = Vec::new();
+                self.on_closed(now, evicted_slot, CloseReason::Broken, stage_group);
             }
         }
         if class == ConnClass::Peer && self.sockets.is_full(class) {
@@ -270,11 +274,11 @@ impl EventLoop {
         let Some(slot) = self.sockets.find(conn) else { return };
         let socket = self.sockets.get_mut(slot);
         if socket.is_paused {
-            return; // Paused again. The next resume queues a new event.
+            return; // The connection was paused again. The next resume queues a new event.
         }
-        let buffered = std::mem::take(&mut socket.paused_input);
-        if !buffered.is_empty() {
-            stage_group.on_net(now, NetEvent::Bytes { conn, bytes: &buffered }, self);
+        let input = std::mem::take(&mut socket.paused_input);
+        if !input.is_empty() {
+            stage_group.on_net(now, NetEvent::Bytes { conn, bytes: &input }, self);
         }
         let Some(slot) = self.sockets.find(conn) else { return };
         let socket = self.sockets.get_mut(slot);
@@ -363,7 +367,7 @@ impl EventLoop {
     /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers could exhaust the peer slots by
     /// never closing their side.
     fn abort_oldest_closing_peer(&mut self) {
-        let oldest = self.lingering.iter().map(|(_, conn)| *conn).find(|conn| {
+        let oldest = self.close_deadlines.iter().map(|(_, conn)| *conn).find(|conn| {
             let socket = self.sockets.get_mut(conn.slot);
             let is_closing = socket.generation == conn.generation && socket.phase == Phase::Closing;
             is_closing && socket.class == ConnClass::Peer
@@ -376,13 +380,13 @@ impl EventLoop {
     /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials, and retries failed listeners.
     pub(super) fn run_timers(&mut self, now: Nanos) {
         self.link_monitor.check(now, |conn| self.sockets.open_fd(conn));
-        while let Some(conn) = pop_expired(&mut self.lingering, now) {
+        while let Some(conn) = pop_expired(&mut self.close_deadlines, now) {
             let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && socket.phase == Phase::Closing {
                 self.mark_dead(conn.slot);
             }
         }
-        while let Some(conn) = pop_expired(&mut self.dialling, now) {
+        while let Some(conn) = pop_expired(&mut self.dial_deadlines, now) {
             let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && matches!(socket.phase, Phase::Dialling(_)) {
                 self.kernel.cancel(RequestKind::Connect, conn.slot);
@@ -394,9 +398,10 @@ impl EventLoop {
         }
     }
 
-    /// When `run_timers` must be called next.
+    /// Returns the time at which `run_timers` must be called next.
     pub(super) fn next_deadline(&self) -> Nanos {
-        let deadlines = [&self.lingering, &self.dialling].into_iter().filter_map(|queue| Some(queue.front()?.0));
+        let deadlines =
+            [&self.close_deadlines, &self.dial_deadlines].into_iter().filter_map(|queue| Some(queue.front()?.0));
         let retry_times = self.accept_retries.iter().map(|(retry_at, _)| *retry_at);
         retry_times.chain(deadlines).fold(self.link_monitor.next_check(), Nanos::min)
     }

@@ -36,7 +36,7 @@ struct SocketState {
 struct PendingSend {
     buf: *const u8,
     len: usize,
-    sent: usize,
+    sent_bytes: usize,
     is_short: bool,
     /// Whether the send waits for space in the socket's buffer.
     is_blocked: bool,
@@ -48,7 +48,7 @@ pub struct Epoll {
     /// buffers.
     events: Vec<epoll::Event>,
     sockets: Vec<SocketState>,
-    /// Indexed by listener number.
+    /// The listening sockets, indexed by listener number.
     listeners: Vec<RawFd>,
     /// Slots with a queued send that has not been attempted yet.
     sends: Vec<u32>,
@@ -152,12 +152,13 @@ impl Epoll {
         let Some(pending_send) = &mut socket.pending_send else { return };
         let was_blocked = pending_send.is_blocked;
         let result = loop {
-            let PendingSend { buf, len, sent, .. } = *pending_send;
+            let PendingSend { buf, len, sent_bytes, .. } = *pending_send;
             // SAFETY: the descriptor and the buffer stay valid until the send completes.
-            let (fd, rest) = unsafe { (borrow_fd(socket.fd), slice::from_raw_parts(buf.add(sent), len - sent)) };
+            let (fd, rest) =
+                unsafe { (borrow_fd(socket.fd), slice::from_raw_parts(buf.add(sent_bytes), len - sent_bytes)) };
             match send(fd, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-                Ok(sent) if sent == rest.len() => break pending_send.len as i32,
-                Ok(sent) => pending_send.sent += sent,
+                Ok(sent_bytes) if sent_bytes == rest.len() => break pending_send.len as i32,
+                Ok(sent_bytes) => pending_send.sent_bytes += sent_bytes,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
                     pending_send.is_blocked = true;
@@ -181,8 +182,8 @@ impl Epoll {
         let fd = unsafe { borrow_fd(self.socket(slot).fd) };
         for _ in 0..max_buffers {
             let Some(id) = buffers.take() else { return };
-            let received = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
-            if let Ok((len @ 1.., _)) = received {
+            let recv_result = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
+            if let Ok((len @ 1.., _)) = recv_result {
                 let (kind, result, buffer) = (RequestKind::Receive, len as i32, Some(id));
                 self.completions.push(Completion { kind, slot, result, has_more: true, buffer_id: buffer });
                 if len < BUFFER_BYTES {
@@ -191,7 +192,7 @@ impl Epoll {
                 continue;
             }
             buffers.release(id);
-            let result = match received {
+            let result = match recv_result {
                 Err(Errno::AGAIN | Errno::INTR) => return,
                 Err(error) => -error.raw_os_error(),
                 Ok(_) => 0,
@@ -241,9 +242,9 @@ impl Epoll {
     fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
         let millis = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
-        let (fd, free) = (self.epoll.as_raw_fd(), self.events.spare_capacity_mut());
+        let (fd, free_slots) = (self.epoll.as_raw_fd(), self.events.spare_capacity_mut());
         // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `free.len()` entries.
-        let count = unsafe { libc::epoll_wait(fd, free.as_mut_ptr().cast(), free.len() as i32, millis) };
+        let count = unsafe { libc::epoll_wait(fd, free_slots.as_mut_ptr().cast(), free_slots.len() as i32, millis) };
         let last_error = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
         let count = usize::try_from(count).map_err(last_error)?;
         // SAFETY: the kernel has initialised `count` more entries.
@@ -287,7 +288,7 @@ impl Kernel for Epoll {
             Request::Send { buf, len, is_short } => {
                 let socket = self.socket(slot);
                 socket.fd = fd;
-                socket.pending_send = Some(PendingSend { buf, len, sent: 0, is_short, is_blocked: false });
+                socket.pending_send = Some(PendingSend { buf, len, sent_bytes: 0, is_short, is_blocked: false });
                 self.sends.push(slot);
             }
             Request::Connect { address } => {

@@ -56,11 +56,11 @@ pub fn optional_features() -> [(&'static str, &'static str, bool); 2] {
 pub struct Ring {
     ring: IoUring,
     /// The number of requests whose final completion has not been reaped.
-    pending: usize,
+    pending_requests: usize,
     /// The number of sends since the last `reap` that are expected to complete during submission.
     short_sends: usize,
-    /// The kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12), which waits for several completions at first and for any one
-    /// after a minimum time.
+    /// Whether the kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12). With that feature, a wait for several completions ends
+    /// with the first completion once a minimum time has passed.
     has_min_timeout: bool,
     waker: Arc<LoopWaker>,
     /// The buffer into which the kernel reads the waker's eventfd counter.
@@ -85,13 +85,21 @@ impl Ring {
             .or_else(|_| coop_builder.build(SQ_ENTRIES)) // Before Linux 6.1.
             .or_else(|_| builder().build(SQ_ENTRIES))?; // Before Linux 5.19.
         let has_min_timeout = ring.params().is_feature_min_timeout();
-        Ok(Ring { ring, pending: 0, short_sends: 0, has_min_timeout, waker, wake_count: Box::new(0), counters })
+        Ok(Ring {
+            ring,
+            pending_requests: 0,
+            short_sends: 0,
+            has_min_timeout,
+            waker,
+            wake_count: Box::new(0),
+            counters,
+        })
     }
 
     /// # Safety
     /// The memory that the request points to must stay in place until its last completion has been reaped.
     unsafe fn push(&mut self, entry: &squeue::Entry) {
-        self.pending += 1;
+        self.pending_requests += 1;
         // SAFETY: the caller keeps the request's memory valid.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
             self.submit();
@@ -196,7 +204,7 @@ impl Kernel for Ring {
             let (kind, slot) = decode_tag(entry.user_data());
             let (flags, result) = (entry.flags(), entry.result());
             let has_more = cqueue::more(flags);
-            self.pending -= usize::from(!has_more);
+            self.pending_requests -= usize::from(!has_more);
             was_woken |= kind == RequestKind::Wake && result != -libc::ECANCELED;
             completions.push(Completion { kind, slot, result, has_more, buffer_id: cqueue::buffer_select(flags) });
         }
@@ -207,7 +215,7 @@ impl Kernel for Ring {
 
     fn drain(&mut self) {
         let (mut completions, mut unused_buffers) = (Vec::new(), BufferPool::new(1));
-        while self.pending > 0 {
+        while self.pending_requests > 0 {
             // Cancel in every iteration, because a cancellation misses requests that start while it runs.
             let cancel = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();
             // SAFETY: the request contains no pointers.
@@ -267,13 +275,13 @@ mod tests {
         }
         assert!(waker.try_sleep());
         waker.wake();
-        let started = Instant::now();
+        let started_at = Instant::now();
         ring.park_ignoring_short_sends(Nanos::from_millis(3_000));
-        let waited = started.elapsed();
+        let elapsed = started_at.elapsed();
         let mut completions = Vec::new();
         ring.reap(&mut BufferPool::new(1), &mut completions);
         ring.drain();
         assert_eq!(completions.iter().map(|completion| completion.kind).collect::<Vec<_>>(), [RequestKind::Wake]);
-        assert!(waited < Duration::from_secs(1), "{waited:?}");
+        assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
     }
 }

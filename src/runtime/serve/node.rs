@@ -282,8 +282,8 @@ fn sockets_for<S>(
     duplicate: fn(&S) -> io::Result<S>,
 ) -> io::Result<Vec<(Listener, S)>> {
     let stage_of = |listener: Listener| if listener == Listener::PEERS { Stage::Peer } else { Stage::Edge };
-    let served = sockets.iter().filter(|(listener, _)| spec.runs(stage_of(*listener)));
-    served.map(|(listener, socket)| Ok((*listener, duplicate(socket)?))).collect()
+    let own_sockets = sockets.iter().filter(|(listener, _)| spec.runs(stage_of(*listener)));
+    own_sockets.map(|(listener, socket)| Ok((*listener, duplicate(socket)?))).collect()
 }
 
 fn exit_result(tls_layer: TlsLayer<LoopStages>) -> Result<(), LoopError> {

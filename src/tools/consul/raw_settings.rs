@@ -23,7 +23,7 @@ pub struct RawSettings {
 }
 
 pub fn read(args: &[String]) -> Result<RawSettings> {
-    let (mut raw, mut flags, mut args) = (RawSettings::default(), Vec::new(), args.iter());
+    let (mut settings, mut flags, mut args) = (RawSettings::default(), Vec::new(), args.iter());
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
             bail!("{arg:?} is not a flag; `quorate consul agent -help` lists them");
@@ -45,11 +45,11 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
         match key {
             Some(key) => flags.push((key, Value::from(value))),
             None if name == "config-format" => {}
-            None => config_files(Path::new(&value))?.iter().try_for_each(|file| raw.read_file(file))?,
+            None => config_files(Path::new(&value))?.iter().try_for_each(|file| settings.read_file(file))?,
         }
     }
-    raw.values.extend(flags);
-    Ok(raw)
+    settings.values.extend(flags);
+    Ok(settings)
 }
 
 /// Returns the file, or the files of a directory in the order of their names.

@@ -60,10 +60,10 @@ pub fn start(
             std::thread::sleep(RETRY_DELAY / 10);
         }
         let server = Server { endpoint, admin_token: admin_token.get() };
-        let (mut registered, mut next) = (Vec::new(), Some(initial));
-        while let Some(desired) = next {
-            registered = replace(&server, &registered, desired);
-            next = updates.recv().ok().map(|list| updates.try_iter().last().unwrap_or(list));
+        let (mut registrations, mut next_update) = (Vec::new(), Some(initial));
+        while let Some(definitions) = next_update {
+            registrations = replace(&server, &registrations, definitions);
+            next_update = updates.recv().ok().map(|list| updates.try_iter().last().unwrap_or(list));
         }
     };
     if let Some(endpoint) = endpoint {
@@ -75,20 +75,29 @@ pub fn start(
 
 /// Replaces the registrations `old` with `new`, and returns the definitions that are now registered. Unchanged definitions are
 /// not sent again, so their checks keep their status.
-fn replace(server: &Server, old: &[Definition], mut new: Vec<Definition>) -> Vec<Definition> {
+fn replace(server: &Server, old_definitions: &[Definition], mut new_definitions: Vec<Definition>) -> Vec<Definition> {
     let is_same =
         |definition: &Definition, other: &Definition| (definition.path, definition.id()) == (other.path, other.id());
-    for removed in old.iter().rev().filter(|definition| !new.iter().any(|other| is_same(definition, other))) {
-        let id: String = removed.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
-        send(server, &format!("{}/{id}", removed.path.replace("register", "deregister")), removed, "deregistered");
+    for old_definition in old_definitions
+        .iter()
+        .rev()
+        .filter(|definition| !new_definitions.iter().any(|other| is_same(definition, other)))
+    {
+        let id: String = old_definition.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
+        send(
+            server,
+            &format!("{}/{id}", old_definition.path.replace("register", "deregister")),
+            old_definition,
+            "deregistered",
+        );
     }
-    new.retain(|definition| {
+    new_definitions.retain(|definition| {
         let path = format!("{}?replace-existing-checks=true", definition.path);
-        old.contains(definition)
-            || send(server, if old.is_empty() { definition.path } else { &path }, definition, "registered")
-            || old.iter().any(|other| is_same(definition, other))
+        old_definitions.contains(definition)
+            || send(server, if old_definitions.is_empty() { definition.path } else { &path }, definition, "registered")
+            || old_definitions.iter().any(|other| is_same(definition, other))
     });
-    new
+    new_definitions
 }
 
 /// Sends the request, retrying until the server has a leader. Returns whether the request succeeded.

@@ -131,9 +131,9 @@ impl Settings {
     pub fn add_datacenters(&mut self, value: &Value) -> Result<()> {
         let Some(items) = value.as_object() else { return append_list(value, &mut self.datacenters) };
         for (name, addresses) in items {
-            let mut parsed = Vec::new();
-            append_list(addresses, &mut parsed)?;
-            self.datacenters.extend(parsed.iter().map(|address| format!("{name}={address}")));
+            let mut servers = Vec::new();
+            append_list(addresses, &mut servers)?;
+            self.datacenters.extend(servers.iter().map(|address| format!("{name}={address}")));
         }
         Ok(())
     }
@@ -165,10 +165,10 @@ impl Settings {
         if port <= 0 {
             return Ok(Listen::Off);
         }
-        let raw = if address.is_empty() { &self.client_addr } else { address };
-        let first = raw.split_whitespace().next().unwrap_or_default();
-        let ip = first.parse::<IpAddr>();
-        let ip = ip.map_err(|_| anyhow!("client_addr: {raw:?} is not an IP address; templates are not supported"))?;
+        let hosts = if address.is_empty() { &self.client_addr } else { address };
+        let first_host = hosts.split_whitespace().next().unwrap_or_default();
+        let ip = first_host.parse::<IpAddr>();
+        let ip = ip.map_err(|_| anyhow!("client_addr: {hosts:?} is not an IP address; templates are not supported"))?;
         Ok(Listen::At(SocketAddr::new(ip, port as u16)))
     }
 
@@ -179,8 +179,8 @@ impl Settings {
             let host = member.split_once('=').and_then(|(_, address)| address.rsplit_once(':'));
             host.is_some_and(|(host, _)| host.trim_matches(['[', ']']) == own_host)
         };
-        let mut matching = self.members.iter().filter(is_own);
-        match (matching.next(), matching.next()) {
+        let mut own_members = self.members.iter().filter(is_own);
+        match (own_members.next(), own_members.next()) {
             (Some(member), None) => member.split('=').next().and_then(|id| id.parse().ok()),
             _ => None,
         }

@@ -13,12 +13,12 @@ pub fn parse_bool(value: &Value) -> Result<bool> {
 }
 
 pub fn set_bool(value: &Value, target: &mut bool) -> Result<()> {
-    parse_bool(value).map(|parsed| *target = parsed)
+    parse_bool(value).map(|is_set| *target = is_set)
 }
 
 pub fn set_number(value: &Value, target: &mut i64) -> Result<()> {
-    let raw = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    *target = raw.context("is not a number")?;
+    let number = value.as_i64().or_else(|| value.as_str()?.parse().ok());
+    *target = number.context("is not a number")?;
     Ok(())
 }
 

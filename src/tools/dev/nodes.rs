@@ -70,14 +70,15 @@ impl NodeSpec {
         // A cluster created by an older release may have fewer doors.
         self.ports.retain(|(door, _)| ["admin", "peer"].contains(door) || address_of(door).is_some());
         for (door, port) in &mut self.ports {
-            let actual = address_of(door).with_context(|| format!("{}: no {door} port", self.config.display()))?.port();
-            if must_match && actual != *port {
+            let configured_port =
+                address_of(door).with_context(|| format!("{}: no {door} port", self.config.display()))?.port();
+            if must_match && configured_port != *port {
                 bail!(
-                    "{} holds a cluster whose {door} port is {actual}; leave out --port-offset, or pass another --data",
+                    "{} holds a cluster whose {door} port is {configured_port}; leave out --port-offset, or pass another --data",
                     dir.display()
                 );
             }
-            *port = actual;
+            *port = configured_port;
         }
         Ok(())
     }
@@ -214,12 +215,12 @@ impl Node {
             command.arg("--cores").arg(cores.to_string());
         }
         // A limit that the user has written into the configuration takes precedence.
-        let configured = spec.load_config()?;
-        command.arg("--disk").arg(configured.disk_limit.unwrap_or(spec.disk_bytes).to_string());
+        let config = spec.load_config()?;
+        command.arg("--disk").arg(config.disk_limit.unwrap_or(spec.disk_bytes).to_string());
         if program == SELF_EXE {
             // Pass these flags only to this binary, because another release may not support them.
             command.args(["--admin-write", "--consul-loopback-checks=true"]);
-            command.arg("--memory").arg(configured.memory_limit.unwrap_or(spec.memory_bytes).to_string());
+            command.arg("--memory").arg(config.memory_limit.unwrap_or(spec.memory_bytes).to_string());
         }
         command.envs([runtime::tunables_env()]).env(token::ENV_VAR, &*TOKEN);
         command.stdin(Stdio::null()).stdout(log_copy).stderr(log);

@@ -77,7 +77,7 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
 
 pub fn check_space(config: &Config, report: &mut Report) {
     let dir = existing_dir(config);
-    let (limit, used) = match disk_space::measure(dir, config.disk_limit) {
+    let (limit, used_bytes) = match disk_space::measure(dir, config.disk_limit) {
         Ok(measured) => measured,
         Err(error) => return report.critical("space", format!("{}: {error}", dir.display()), "See --data."),
     };
@@ -89,8 +89,9 @@ pub fn check_space(config: &Config, report: &mut Report) {
         }
         Ok(disk_space) => {
             let log_bytes = disk_space.params().log_bytes();
-            let [used, log, state] = [used, log_bytes, disk_space.state_limit()].map(format_bytes);
-            let message = format!("{summary}, and uses {used}: up to {log} for the log, and data of up to {state}");
+            let [used_bytes, log, state] = [used_bytes, log_bytes, disk_space.state_limit()].map(format_bytes);
+            let message =
+                format!("{summary}, and uses {used_bytes}: up to {log} for the log, and data of up to {state}");
             if log_bytes < Params::default().log_bytes() / 4 {
                 report.info("space", message, format!("This is enough only for little data. {remedy}"));
             } else {

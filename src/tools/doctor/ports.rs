@@ -18,7 +18,7 @@ pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut R
             Ok(_) => free_ports.push(label),
             Err(ErrorKind::AddrInUse) => match owner(address) {
                 Some((pid, _)) if running_node.is_some_and(|node| node.pid == Some(pid)) => node_ports.push(label),
-                // The owner is not visible to this user. Assume that it is the running node.
+                // The port's owner is not visible to this user. Assume that the running node owns the port.
                 None if running_node.is_some() => node_ports.push(label),
                 None => report.warn(
                     "ports",

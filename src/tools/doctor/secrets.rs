@@ -28,8 +28,8 @@ impl Redactor {
         let secret = config.peer_secret.iter().map(|(file, _)| file.clone());
         let keys = config.tls.iter().map(|(paths, _)| paths.key.clone());
         let table: toml::Table = file.parse().unwrap_or_default();
-        let referenced = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
-        let contents = secret.chain(keys).chain(referenced).filter_map(|file| fs::read_to_string(file).ok());
+        let referenced_files = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
+        let contents = secret.chain(keys).chain(referenced_files).filter_map(|file| fs::read_to_string(file).ok());
         // Match single lines, because a key may appear without its PEM header and footer.
         let secrets = contents
             .flat_map(|text| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())

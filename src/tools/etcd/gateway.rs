@@ -52,9 +52,9 @@ struct Args {
 type Members = Vec<(String, Mutex<Instant>)>;
 
 pub fn run(command: &str, flags: &[String]) -> Result<()> {
-    let ignored = IGNORED_FLAGS.map(|name| clap::Arg::new(name).long(name).hide(true));
+    let ignored_args = IGNORED_FLAGS.map(|name| clap::Arg::new(name).long(name).hide(true));
     let argv = [format!("etcd {command}")].into_iter().chain(flags.iter().cloned());
-    let matches = <Args as clap::CommandFactory>::command().args(ignored).get_matches_from(argv);
+    let matches = <Args as clap::CommandFactory>::command().args(ignored_args).get_matches_from(argv);
     let args: Args = clap::FromArgMatches::from_arg_matches(&matches)?;
     if command == "grpc-proxy" && args.endpoints.iter().any(|url| url.starts_with("https://")) {
         bail!("this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients");
@@ -95,9 +95,10 @@ fn thread_builder() -> std::thread::Builder {
 fn dial(members: &Members, index: usize, delay: Duration) -> Option<TcpStream> {
     let now = Instant::now();
     let is_backing_off = |member: &&(String, Mutex<Instant>)| member.1.lock().is_ok_and(|retry_at| *retry_at > now);
-    let (backing_off, healthy): (Vec<_>, Vec<_>) = members.iter().partition(is_backing_off);
-    let rotation = healthy.iter().cycle().skip(index % healthy.len().max(1)).take(healthy.len());
-    rotation.chain(&backing_off).find_map(|(address, retry_at)| {
+    let (failed_members, healthy_members): (Vec<_>, Vec<_>) = members.iter().partition(is_backing_off);
+    let rotation =
+        healthy_members.iter().cycle().skip(index % healthy_members.len().max(1)).take(healthy_members.len());
+    rotation.chain(&failed_members).find_map(|(address, retry_at)| {
         let mut candidates = address.to_socket_addrs().ok()?;
         let stream = candidates.find_map(|candidate| TcpStream::connect_timeout(&candidate, DIAL_TIMEOUT).ok());
         let mut retry_at = retry_at.lock().ok()?;

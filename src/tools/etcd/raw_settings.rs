@@ -39,23 +39,23 @@ pub fn read(
     let (values, path_from_flag) = parse_command_line(args)?;
     let path_from_env = environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG));
     if let Some(path) = path_from_flag.or(path_from_env.map(|(_, path)| path.clone())).filter(|path| !path.is_empty()) {
-        let raw = read_file(&path).map_err(anyhow::Error::from).and_then(|text| from_yaml(&text));
-        return raw.with_context(|| format!("cannot read {path}")).hint("check --config-file");
+        let settings = read_file(&path).map_err(anyhow::Error::from).and_then(|text| from_yaml(&text));
+        return settings.with_context(|| format!("cannot read {path}")).hint("check --config-file");
     }
-    let mut raw = RawSettings { values, unknown: Vec::new() };
-    let flag_count = raw.values.len();
+    let mut settings = RawSettings { values, unknown: Vec::new() };
+    let flag_count = settings.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
         let env_names = |flag: &Flag| [env_name(flag.name), env_name(&format!("experimental-{}", flag.name))];
         match FLAGS.iter().find(|flag| env_names(flag).contains(key)) {
-            Some(flag) if raw.values[..flag_count].iter().any(|(other, _)| other.name == flag.name) => {
+            Some(flag) if settings.values[..flag_count].iter().any(|(other, _)| other.name == flag.name) => {
                 bail!("--{} and {key} are both given; unset the variable or leave out the flag", flag.name);
             }
             Some(_) if value.is_empty() => {}
-            Some(flag) => raw.values.push((flag, normalize(flag, value.clone())?)),
-            None => raw.unknown.push(key.clone()),
+            Some(flag) => settings.values.push((flag, normalize(flag, value.clone())?)),
+            None => settings.unknown.push(key.clone()),
         }
     }
-    Ok(raw)
+    Ok(settings)
 }
 
 fn env_name(name: &str) -> String {
@@ -69,21 +69,21 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
     let (mut values, mut path) = (Vec::new(), None);
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
-        let Some(stripped) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
+        let Some(flag_text) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
             bail!("{arg:?} is not a valid flag");
         };
-        let stripped = stripped.strip_prefix('-').unwrap_or(stripped);
-        if stripped.is_empty() {
+        let flag_text = flag_text.strip_prefix('-').unwrap_or(flag_text);
+        if flag_text.is_empty() {
             match rest.next() {
                 Some(stray) => bail!("{stray:?} is not a valid flag"),
                 None => break,
             }
         }
-        if stripped.starts_with(['-', '=']) {
+        if flag_text.starts_with(['-', '=']) {
             bail!(EarlyExit::Usage(format!("bad flag syntax: {arg}")));
         }
         let (name, inline_value) =
-            stripped.split_once('=').map_or((stripped, None), |(name, value)| (name, Some(value.to_owned())));
+            flag_text.split_once('=').map_or((flag_text, None), |(name, value)| (name, Some(value.to_owned())));
         let flag = match name {
             "help" | "h" => bail!(EarlyExit::Help),
             "version" => bail!(EarlyExit::Version),
@@ -119,9 +119,9 @@ fn normalize(flag: &Flag, value: String) -> Result<String> {
 /// Parses a configuration file. Its keys are the flag names, except in the nested sections for TLS and discovery.
 fn from_yaml(text: &str) -> Result<RawSettings> {
     let documents = YamlLoader::load_from_str(text).context("it is not valid YAML")?;
-    let mut raw = RawSettings::default();
+    let mut settings = RawSettings::default();
     let keys = match documents.into_iter().next() {
-        None | Some(Yaml::Null) => return Ok(raw),
+        None | Some(Yaml::Null) => return Ok(settings),
         Some(Yaml::Hash(keys)) => keys,
         Some(_) => bail!("it is not a mapping of keys to values"),
     };
@@ -132,12 +132,12 @@ fn from_yaml(text: &str) -> Result<RawSettings> {
             "peer-transport-security" => "peer-",
             "discovery-config" => "discovery-",
             _ => {
-                raw.add_yaml_value(&key, &key, value)?;
+                settings.add_yaml_value(&key, &key, value)?;
                 continue;
             }
         };
-        let Yaml::Hash(inner) = value else { bail!("{key} is not a mapping of keys to values") };
-        for (name, value) in inner {
+        let Yaml::Hash(section) = value else { bail!("{key} is not a mapping of keys to values") };
+        for (name, value) in section {
             let Some(name) = name.into_string() else { continue };
             let flag = match (&name[..], prefix) {
                 ("allowed-cn", "peer-") => "peer-cert-allowed-cn".to_owned(),
@@ -145,10 +145,10 @@ fn from_yaml(text: &str) -> Result<RawSettings> {
                 ("allowed-cn" | "allowed-hostname", "") => format!("client-cert-{name}"),
                 _ => format!("{prefix}{name}"),
             };
-            raw.add_yaml_value(&flag, &format!("{key}.{name}"), value)?;
+            settings.add_yaml_value(&flag, &format!("{key}.{name}"), value)?;
         }
     }
-    Ok(raw)
+    Ok(settings)
 }
 
 impl RawSettings {
@@ -188,13 +188,13 @@ mod tests {
     fn parse_args(args: &[&str], environment: &[(&str, &str)], file: &str) -> ParseResult {
         let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        let raw = read(&args, &environment, |_| Ok(file.to_owned())).map_err(|error| match error.downcast() {
+        let settings = read(&args, &environment, |_| Ok(file.to_owned())).map_err(|error| match error.downcast() {
             Ok(EarlyExit::Usage(text)) => format!("usage: {text}"),
             Ok(exit) => exit.to_string(),
             Err(error) => error.to_string(),
         })?;
-        let unknown = raw.unknown.into_iter().map(|name| ("?", name));
-        Ok(raw.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
+        let unknown = settings.unknown.into_iter().map(|name| ("?", name));
+        Ok(settings.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
     }
 
     fn ok_pairs(pairs: &[(&'static str, &str)]) -> ParseResult {

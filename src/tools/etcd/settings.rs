@@ -104,7 +104,7 @@ pub struct StartupPlan {
     pub is_joining: bool,
     /// The peer URLs of the other members.
     pub peer_urls: Vec<Url>,
-    /// See the `force_new_cluster` module.
+    /// Whether `--force-new-cluster` was given. The module of that name describes its effect.
     pub force_new_cluster: bool,
     /// The URL at which members dial this node. It identifies the node in the list of members.
     pub own_url: Url,
@@ -125,9 +125,9 @@ impl TlsSettings {
 
     /// Returns the TLS options for `url`. `prefix` is the flag prefix, either empty or `peer-`.
     fn tls_options(&self, url: &Url, prefix: &str, tls13_only: bool) -> Result<tls::TlsOptions> {
-        let missing = |flag: &str| format!("--{prefix}{flag} is missing: {url} uses TLS");
-        let cert = self.cert.clone().with_context(|| missing("cert-file"))?;
-        let key = self.key.clone().with_context(|| missing("key-file"))?;
+        let missing_flag_error = |flag: &str| format!("--{prefix}{flag} is missing: {url} uses TLS");
+        let cert = self.cert.clone().with_context(|| missing_flag_error("cert-file"))?;
+        let key = self.key.clone().with_context(|| missing_flag_error("key-file"))?;
         if self.ca.is_none() && (self.needs_verification() || !prefix.is_empty()) {
             bail!("--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}");
         }

@@ -112,8 +112,8 @@ mod tests {
 
     #[test]
     fn founder_ids_do_not_depend_on_the_order_of_the_list() {
-        let parsed = parse_members("b=http://b:1,a=http://a:1,b=http://b:2").unwrap();
-        let names: Vec<_> = parsed.iter().map(|(name, urls)| (&name[..], urls.len())).collect();
+        let members = parse_members("b=http://b:1,a=http://a:1,b=http://b:2").unwrap();
+        let names: Vec<_> = members.iter().map(|(name, urls)| (&name[..], urls.len())).collect();
         assert_eq!(names, [("a", 1), ("b", 2)]);
         assert!(parse_members("http://b:1").is_err() && parse_members("=http://b:1").is_err());
     }

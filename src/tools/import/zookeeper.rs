@@ -83,8 +83,8 @@ pub fn read(
     let start = state.zxid;
     let files = files_by_zxid(&log_dir, "log.")?;
     // Start with the last log file that begins no later than the first transaction after the snapshot.
-    let first = files.iter().rposition(|(zxid, _)| *zxid <= start.saturating_add(1)).unwrap_or(0);
-    for (index, (_, path)) in files.iter().enumerate().skip(first) {
+    let first_index = files.iter().rposition(|(zxid, _)| *zxid <= start.saturating_add(1)).unwrap_or(0);
+    for (index, (_, path)) in files.iter().enumerate().skip(first_index) {
         replay(&mut state, path, index + 1 == files.len(), overrides, &mut warn)?;
     }
     if state.digest_matches() == Some(false) {

@@ -58,8 +58,8 @@ impl Lease {
                 print_result(format, &text, &object)?;
             }
             Lease::Revoke { lease } => {
-                let deleted = client.revoke(lease)?;
-                print_result(format, "", &json!({ "deleted": deleted }))?;
+                let deleted_count = client.revoke(lease)?;
+                print_result(format, "", &json!({ "deleted": deleted_count }))?;
             }
             Lease::List => {
                 for lease in client.leases()? {

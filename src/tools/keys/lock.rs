@@ -57,8 +57,8 @@ impl LockSession<'_> {
     fn run(&mut self, lock: &Lock) -> Result<ExitCode> {
         let Some(revision) = self.acquire(&lock.name)? else { return Ok(ExitCode::FAILURE) };
         let (program, args) = lock.command.split_first().expect("clap requires the command");
-        let spawned = Command::new(program).args(args).env("QUORATE_LOCK_REVISION", revision.to_string()).spawn();
-        let Ok(mut child) = spawned.inspect_err(|error| eprintln!("quorate: {program}: {error}")) else {
+        let spawn_result = Command::new(program).args(args).env("QUORATE_LOCK_REVISION", revision.to_string()).spawn();
+        let Ok(mut child) = spawn_result.inspect_err(|error| eprintln!("quorate: {program}: {error}")) else {
             return Ok(EXIT_NOT_STARTED.into());
         };
         let mut is_signalled = false;
@@ -84,15 +84,15 @@ impl LockSession<'_> {
     fn acquire(&mut self, name: &str) -> Result<Option<u64>> {
         let prefix = format!("{name}/").into_bytes();
         let own_key = format!("{name}/{:x}", self.lease).into_bytes();
-        let (created, _) = self.client.put_with(Put { key: own_key, lease: self.lease, ..Put::default() })?;
+        let (create_revision, _) = self.client.put_with(Put { key: own_key, lease: self.lease, ..Put::default() })?;
         let end = prefix_end(&prefix);
         let older_keys =
-            Range { key: prefix, end, max_create: created - 1, flags: flag::KEYS_ONLY, ..Range::default() };
+            Range { key: prefix, end, max_create: create_revision - 1, flags: flag::KEYS_ONLY, ..Range::default() };
         loop {
             // Watch only the immediate predecessor in the queue.
             let waiters = self.client.range(older_keys.clone())?;
             let Some(predecessor) = waiters.kvs.into_iter().max_by_key(|kv| kv.created) else {
-                return Ok(Some(created));
+                return Ok(Some(create_revision));
             };
             let query =
                 HistoryQuery { key: predecessor.key, revision: waiters.revision + 1, ..HistoryQuery::default() };

@@ -48,11 +48,11 @@ pub struct Del {
 impl Del {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.key, self.prefix);
-        let deleted = client.delete_range(Delete { key, end, ..Delete::default() })?;
+        let response = client.delete_range(Delete { key, end, ..Delete::default() })?;
         if format.json {
-            let output = json!({ "deleted": deleted.count, "revision": deleted.revision });
+            let output = json!({ "deleted": response.count, "revision": response.revision });
             print_line(output.to_string().as_bytes())?;
         }
-        Ok(if deleted.count == 0 { EXIT_NO_MATCH.into() } else { ExitCode::SUCCESS })
+        Ok(if response.count == 0 { EXIT_NO_MATCH.into() } else { ExitCode::SUCCESS })
     }
 }

@@ -18,8 +18,8 @@ pub fn summary(report: &Value) -> String {
     match phase {
         "none" => "no move is in progress".to_owned(),
         "loading" => {
-            let (loaded, total) = (megabytes(&load["bytes"]), megabytes(&load["total"]));
-            format!("loading: {}, {loaded} of {total}", json::text(&load["step"]))
+            let (loaded_size, total_size) = (megabytes(&load["bytes"]), megabytes(&load["total"]));
+            format!("loading: {}, {loaded_size} of {total_size}", json::text(&load["step"]))
         }
         _ if report["rollback"]["possible"] == false => format!("{phase}, rollback is no longer possible"),
         _ if verification.is_null() => format!("{phase}, {lag}, not verified yet"),

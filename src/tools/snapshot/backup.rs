@@ -158,8 +158,8 @@ mod tests {
         });
         assert_eq!(names[0], "quorate-00000001-20261231T235959Z-9.snapshot");
         fs::write(dir.path().join("quorate-00000001-notes"), "").unwrap();
-        let expired = expired_backups(dir.path(), &name_prefix(&trailer(1, 0)), 2).unwrap();
-        assert_eq!(expired, [dir.path().join(&names[0])]);
+        let expired_paths = expired_backups(dir.path(), &name_prefix(&trailer(1, 0)), 2).unwrap();
+        assert_eq!(expired_paths, [dir.path().join(&names[0])]);
         assert!(expired_backups(dir.path(), &name_prefix(&trailer(1, 0)), 3).unwrap().is_empty());
     }
 }

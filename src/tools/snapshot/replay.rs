@@ -61,26 +61,26 @@ pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
 
 pub fn run(args: &Args) -> Result<()> {
     let temp_path = temp_path_for(&args.to)?;
-    let initial = args.file.as_ref().map(|file| {
+    let initial_state = args.file.as_ref().map(|file| {
         let (_, verified, machine) = standalone::load(file)?;
         let base = snapshot::decode_seal(&verified.seal)
             .with_context(|| format!("{} comes from a build whose snapshots do not support replay", file.display()))?;
         anyhow::Ok((verified.trailer.cluster, (base, machine)))
     });
-    let (cluster, initial) = initial.transpose()?.unzip();
+    let (cluster, initial_state) = initial_state.transpose()?.unzip();
     let log_dir = || args.log.display().to_string();
     let dir = DataDir::open_read_only(&args.log)?;
     let mut disk = FileDisk::new(Arc::new(dir));
     let recovery =
         examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None }).with_context(log_dir)?;
     let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir);
-    let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial.map_or_else(load_from_dir, Ok)?);
-    let last = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir)?;
+    let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial_state.map_or_else(load_from_dir, Ok)?);
+    let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir)?;
 
-    let chunks = SnapshotChunks(machine.freeze(last.base.index));
+    let chunks = SnapshotChunks(machine.freeze(end_position.base.index));
     let write = || {
-        let mut standalone = StandaloneFile::create_empty(&temp_path, last.base.index)?;
-        snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, last.base)?;
+        let mut standalone = StandaloneFile::create_empty(&temp_path, end_position.base.index)?;
+        snapshot::write(&mut standalone, cluster, File::Snapshot(end_position.base.index), chunks, end_position.base)?;
         standalone.sync()?;
         anyhow::Ok(publish(&temp_path, &args.to)?)
     };
@@ -90,10 +90,10 @@ pub fn run(args: &Args) -> Result<()> {
     println!(
         "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {}",
         args.to.display(),
-        last.base.index,
-        last.base.epoch,
-        last.wall_ms.map(|ms| format!(", written at {}", date::format(ms))).unwrap_or_default(),
-        last.base.index.0 - base.index.0,
+        end_position.base.index,
+        end_position.base.epoch,
+        end_position.wall_ms.map(|ms| format!(", written at {}", date::format(ms))).unwrap_or_default(),
+        end_position.base.index.0 - base.index.0,
         args.file.as_ref().map_or(format!("batch {}", base.index), |file| file.display().to_string())
     );
     Ok(())
@@ -118,12 +118,12 @@ fn newest_state(
     let indexes = recovery.snapshots.iter().rev().filter(is_usable);
     for file in indexes.flat_map(|index| [File::Snapshot(*index), File::AltSnapshot(*index)]) {
         let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else { continue };
-        let loaded = match root {
+        let load_result = match root {
             Some(root) => checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
                 .with_context(|| format!("cannot load {file}")),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
-        match loaded {
+        match load_result {
             Ok(machine) => return Ok((base, machine)),
             Err(load_error) => error = load_error,
         }

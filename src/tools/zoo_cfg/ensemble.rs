@@ -46,8 +46,8 @@ impl Ensemble {
         let listen = if own_server.is_wildcard() || listen_on_all {
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), own_server.port)
         } else {
-            let resolved = (environment.resolve)(&own_server.host, own_server.port);
-            resolved.with_context(|| {
+            let address = (environment.resolve)(&own_server.host, own_server.port);
+            address.with_context(|| {
                 format!("server.{my_id}: {} has no address; name one that this host can find", own_server.host)
             })?
         };

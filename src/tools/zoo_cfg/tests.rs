@@ -42,8 +42,8 @@ fn an_ensembles_configuration_is_read() {
     let ensemble = ensemble.unwrap();
     assert_eq!(ensemble.members, [(NodeId(1), "zk1:2888".into()), (NodeId(2), "zk2:2888".into())]);
     assert_eq!(ensemble.listen, SocketAddr::from(([10, 0, 0, 2], 2888)));
-    let other = parse_config(text, "1").unwrap().ensemble.unwrap();
-    assert_eq!(other.cluster, ensemble.cluster, "every node derives the same cluster id");
+    let other_ensemble = parse_config(text, "1").unwrap().ensemble.unwrap();
+    assert_eq!(other_ensemble.cluster, ensemble.cluster, "every node derives the same cluster id");
 }
 
 #[test]

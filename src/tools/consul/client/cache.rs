@@ -32,18 +32,18 @@ impl<T: Clone> Cache<T> {
     /// Stores a value of size `bytes`. An entry larger than a quarter of `BYTES_MAX` is not cached.
     pub fn put(&self, key: String, value: T, bytes: usize) {
         let bytes = bytes + key.len() + ENTRY_BYTES;
-        let ([new, old], new_bytes) = &mut *lock(&self.0);
-        old.remove(&key);
-        *new_bytes -= new.remove(&key).map_or(0, |entry| entry.bytes);
+        let ([new_generation, old_generation], new_bytes) = &mut *lock(&self.0);
+        old_generation.remove(&key);
+        *new_bytes -= new_generation.remove(&key).map_or(0, |entry| entry.bytes);
         if bytes > BYTES_MAX / 4 {
             return;
         }
         if *new_bytes + bytes > BYTES_MAX {
-            *old = std::mem::take(new);
+            *old_generation = std::mem::take(new_generation);
             *new_bytes = 0;
         }
         *new_bytes += bytes;
-        new.insert(key, Entry { value, bytes, stored_at: Instant::now() });
+        new_generation.insert(key, Entry { value, bytes, stored_at: Instant::now() });
     }
 
     /// Returns the value and its age.

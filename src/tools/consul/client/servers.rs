@@ -75,8 +75,8 @@ impl ServerPool {
 
     pub fn add(&self, host: &str, port: u16) -> Arc<Server> {
         let mut servers = lock(&self.servers);
-        let existing = servers.iter().find(|server| (&*server.host, server.port) == (host, port)).cloned();
-        existing.unwrap_or_else(|| {
+        let known_server = servers.iter().find(|server| (&*server.host, server.port) == (host, port)).cloned();
+        known_server.unwrap_or_else(|| {
             servers.push(Arc::new(Server { host: host.into(), port, ..Server::default() }));
             servers[servers.len() - 1].clone()
         })

@@ -36,8 +36,8 @@ impl SyncTasks {
     }
 
     fn add(&self, task: SyncTask) {
-        let mut next = lock(&self.0);
-        *next = task.max(*next);
+        let mut pending_task = lock(&self.0);
+        *pending_task = task.max(*pending_task);
         self.1.notify_one();
     }
 
@@ -50,10 +50,10 @@ impl SyncTasks {
 }
 
 pub fn run_probes(agent: &Arc<Agent>) {
-    let shared = agent.clone();
+    let callback_agent = agent.clone();
     let on_done = move |probe_id, status, output: String| {
-        if lock(&shared.registry).on_probe_result(runtime::now(), probe_id, status, &output) {
-            shared.sync_tasks.add(SyncTask::Report);
+        if lock(&callback_agent.registry).on_probe_result(runtime::now(), probe_id, status, &output) {
+            callback_agent.sync_tasks.add(SyncTask::Report);
         }
     };
     loop {
@@ -89,9 +89,9 @@ pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()>
     };
     let (services, checks) = (read("GET /v1/agent/services")?, read("GET /v1/agent/checks")?);
     let mut registry = lock(&agent.registry);
-    let before = registry.save();
+    let old_contents = registry.save();
     let calls = registry.reconcile(&agent.config.name, &services, &checks);
-    let has_changed = registry.save() != before;
+    let has_changed = registry.save() != old_contents;
     drop(registry);
     if has_changed {
         agent.save().unwrap_or_else(|error| tracing::error!("{error:#}"));

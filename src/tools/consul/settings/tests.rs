@@ -8,12 +8,12 @@ use crate::tools::error::message;
 
 fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
     let mut settings = Settings::new();
-    let mut raw = RawSettings::default();
-    raw.add(&hcl::parse(file).unwrap(), "");
-    let mut warnings = raw.apply(&mut settings)?;
+    let mut raw_settings = RawSettings::default();
+    raw_settings.add(&hcl::parse(file).unwrap(), "");
+    let mut warnings = raw_settings.apply(&mut settings)?;
     let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let raw = read(&flags)?;
-    warnings.extend(raw.apply(&mut settings)?);
+    let raw_settings = read(&flags)?;
+    warnings.extend(raw_settings.apply(&mut settings)?);
     let mut plan = settings.into_plan(config::Args::default(), 2)?;
     plan.warnings.splice(..0, warnings);
     Ok(plan)
@@ -106,8 +106,8 @@ fn invalid_settings_are_rejected_with_a_hint() {
         let error = build_plan(flags, file).map(|plan| plan.endpoint).map_err(message).unwrap_err();
         assert!(error.contains(remedy), "{flags:?} {file}: {error}");
     }
-    let dev = build_plan(&["-dev", "-ui"], "").unwrap();
-    assert!(dev.is_ephemeral && dev.endpoint == Some(Endpoint::Tcp("127.0.0.1:8500".parse().unwrap())));
+    let dev_plan = build_plan(&["-dev", "-ui"], "").unwrap();
+    assert!(dev_plan.is_ephemeral && dev_plan.endpoint == Some(Endpoint::Tcp("127.0.0.1:8500".parse().unwrap())));
 }
 
 #[test]

@@ -108,8 +108,8 @@ fn invalid_or_unsafe_settings_are_rejected_by_name() {
     for flag in ["--peer-cert-allowed-cn=a", "--peer-client-cert-auth"] {
         assert_rejected(&[PEER_TLS, ["--peer-auto-tls", flag]].concat(), "--peer-trusted-ca-file");
     }
-    let conflicting = ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
-    assert_rejected(&[&PEER_TLS[..], &files, &conflicting].concat(), "exclude each other");
+    let conflicting_flags = ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
+    assert_rejected(&[&PEER_TLS[..], &files, &conflicting_flags].concat(), "exclude each other");
 }
 
 #[test]

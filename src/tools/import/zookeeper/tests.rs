@@ -126,12 +126,12 @@ fn an_export_round_trips() {
     let mut bytes = Vec::new();
     state.into_tree().unwrap().export(&mut bytes).unwrap();
     assert!(snapshot::is_complete(&bytes));
-    let mut reimported = snapshot::read(&bytes, zxid).unwrap();
+    let mut reimported_state = snapshot::read(&bytes, zxid).unwrap();
     // This znode holds each cluster's own member list, so it is not compared.
     let config = &b"/zookeeper/config"[..];
-    assert_eq!(reimported.nodes.remove(config).and_then(|node| node.data), Some(Vec::new()));
+    assert_eq!(reimported_state.nodes.remove(config).and_then(|node| node.data), Some(Vec::new()));
     nodes.remove(config);
-    assert_eq!((reimported.nodes, reimported.sessions), (nodes, sessions));
+    assert_eq!((reimported_state.nodes, reimported_state.sessions), (nodes, sessions));
 }
 
 #[test]
