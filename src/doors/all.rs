@@ -14,15 +14,15 @@ use super::{ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, S
 use super::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Worker};
 
 macro_rules! doors {
-    ($($folder:ident $Door:ident;)* #[cfg(test)] $($toy:tt)*) => {
+    ($($name:ident $Door:ident;)* #[cfg(test)] $($test_doors:tt)*) => {
         #[cfg(not(test))]
-        lanes! { $($folder $Door;)* }
+        dispatch! { $($name $Door;)* }
         #[cfg(not(test))]
-        servers! { $($folder $Door;)* }
+        servers! { $($name $Door;)* }
         #[cfg(test)]
-        lanes! { $($folder $Door;)* $($toy)* }
+        dispatch! { $($name $Door;)* $($test_doors)* }
         #[cfg(test)]
-        servers! { $($folder $Door;)* $($toy)* }
+        servers! { $($name $Door;)* $($test_doors)* }
     };
 }
 

@@ -37,9 +37,9 @@ const VALUE_MAX: usize = 64 << 10;
 pub struct Browser {
     alarms: alarms::Alarms,
     scanner: EphemeralScanner,
-    /// The id of the latest request. `latest` holds the newest view and the id of the request that it satisfies.
+    /// The id of the latest request. `latest_view` holds the newest view and the id of the request that it satisfies.
     last_request_id: AtomicU64,
-    latest: Mutex<(u64, Option<StateView>)>,
+    latest_view: Mutex<(u64, Option<StateView>)>,
 }
 
 /// A copy-on-write view of the state. It is cheap to create, but writes must copy the pages that they touch while it exists.
@@ -73,14 +73,14 @@ impl Browser {
         self.alarms.observe(machine.kv());
         let last_request_id = self.last_request_id.load(Ordering::Acquire);
         if self.scanner.poll(machine.tree())
-            && let Ok(mut latest) = self.latest.try_lock()
-            && latest.0 != last_request_id
+            && let Ok(mut latest_view) = self.latest_view.try_lock()
+            && latest_view.0 != last_request_id
             && !machine.is_partially_applied()
         {
             let catalog = machine.catalog_view(&[realms::catalog::QUERY_STATE]);
             let (tree, ephemerals) = (Arc::new(machine.tree().admin_view()), self.scanner.take());
             let view = StateView { tree, keys: machine.kv().read_view(), catalog, ephemerals };
-            *latest = (last_request_id, Some(view));
+            *latest_view = (last_request_id, Some(view));
         }
     }
 
@@ -99,12 +99,12 @@ impl Browser {
 
     /// Takes the requested view, or returns `None` if it is not ready. If another caller has taken the view, requests a new one.
     pub fn take_view(&self, page: &str, request_id: &mut u64) -> Option<StateView> {
-        let mut latest = self.latest.lock().expect("the lock is not poisoned");
-        if latest.0 < *request_id {
+        let mut latest_view = self.latest_view.lock().expect("the lock is not poisoned");
+        if latest_view.0 < *request_id {
             return None;
         }
         // Do not keep a copy, because a live view forces writes to copy pages.
-        let view = latest.1.take().filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
+        let view = latest_view.1.take().filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
         if view.is_none() {
             *request_id = self.request_view(page);
         }
@@ -147,10 +147,8 @@ impl StateView {
 impl PageQuery {
     fn parse(query: &str) -> Option<PageQuery> {
         let field = |name: &str| {
-            let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-            pairs
-                .find(|(key, _)| *key == name)
-                .map_or(Some(Vec::new()), |(_, value)| percent_decode(value.as_bytes(), false))
+            let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+            percent_decode(value.unwrap_or_default().as_bytes(), false)
         };
         let revision = String::from_utf8(field("revision")?).ok()?;
         let revision = if revision.is_empty() { 0 } else { revision.parse().ok()? };

@@ -1,6 +1,6 @@
 //! Generates the per-edge types from the list of doors: `Doors`, `AnySession`, and the dispatch from the edge stage to a door.
 
-macro_rules! lanes {
+macro_rules! dispatch {
     ($($name:ident $Door:ident;)*) => {
         /// The doors of one edge. A door that is `None` is skipped.
         #[derive(Default)]
@@ -41,11 +41,10 @@ macro_rules! lanes {
                 }
             }
 
-            pub fn on_datagrams(&mut self, listener: Listener, all: &Datagrams, sessions: &mut impl AllSessions) {
-                match listener.door {
-                    $(super::$name::Session::DOOR_ID => self.$name.iter_mut().for_each(|door| door.on_datagrams(listener, all, sessions)),)*
-                    _ => {}
-                }
+            pub fn on_datagrams(&mut self, listener: Listener, datagrams: &Datagrams, sessions: &mut impl AllSessions) {
+                $(if listener.door == super::$name::Session::DOOR_ID && let Some(door) = &mut self.$name {
+                    door.on_datagrams(listener, datagrams, sessions);
+                })*
             }
 
             pub fn on_bytes(&mut self, session: &mut AnySession, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
@@ -56,9 +55,7 @@ macro_rules! lanes {
 
             pub fn on_outcome(&mut self, session: &mut AnySession, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
                 match session {
-                    $(AnySession::$Door(session) => {
-                        expect_door(&mut self.$name).on_outcome(session, cx, token, outcome)
-                    })*
+                    $(AnySession::$Door(session) => expect_door(&mut self.$name).on_outcome(session, cx, token, outcome),)*
                 }
             }
 
@@ -157,8 +154,7 @@ macro_rules! lanes {
             }
 
             pub fn deadline(&self) -> Nanos {
-                let all = [$(self.$name.as_ref().map_or(Nanos::MAX, Door::deadline)),*];
-                all.into_iter().min().unwrap_or(Nanos::MAX)
+                Nanos::MAX $(.min(self.$name.as_ref().map_or(Nanos::MAX, Door::deadline)))*
             }
 
             pub fn on_turn(&mut self, now: Nanos, sessions: &mut impl AllSessions) {
@@ -172,8 +168,8 @@ macro_rules! lanes {
 
             /// The numbers of `kv` watches and of leases kept alive, summed over all doors.
             pub fn gauges(&self) -> (usize, usize) {
-                let all = [$(self.$name.as_ref().map_or((0, 0), Door::gauges)),*];
-                all.into_iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+                let per_door = [$(self.$name.as_ref().map_or((0, 0), Door::gauges)),*];
+                per_door.into_iter().fold((0, 0), |sum, gauges| (sum.0 + gauges.0, sum.1 + gauges.1))
             }
         }
     };

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use quorate_base::keys;
 use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
-use quorate_base::{ConnId, Identity, Index, Origin};
+use quorate_base::{ConnId, Identity, Origin};
 use quorate_realms::kv::ops::{self, Op, Put, Query, Range, RangeResult};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
 use super::{
     Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings, Outcome, ReadResult,
-    SessionAccess, StopReason, TlsMode, Usage, WriteHeader,
+    StopReason, TlsMode, Usage, WriteHeader,
 };
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
@@ -24,8 +24,7 @@ impl HasDoorId for Session {
 
 const LINE_MAX: usize = 1024;
 const VALUE_MAX: usize = 1 << 20;
-const PUT: WriteHeader =
-    WriteHeader { realm: RealmId::Kv, kind: ops::WRITE, feature: 0, principal: 0, session: 0, request: 0 };
+const PUT: WriteHeader = WriteHeader::new(RealmId::Kv, ops::WRITE);
 
 #[derive(Default)]
 pub struct Memcached;
@@ -43,8 +42,11 @@ fn parse_request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
     let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<usize>().ok();
     match words[..] {
         [b"get", key] => Ok((Some(Request::Get(key)), line_len + 2)),
-        [b"set", key, _, _, length] if number(length).is_some_and(|length| length <= VALUE_MAX) => {
-            let value = line_len + 2..line_len + 2 + number(length).expect("just seen");
+        [b"set", key, _, _, length] => {
+            let Some(length) = number(length).filter(|length| *length <= VALUE_MAX) else {
+                return Ok((None, line_len + 2));
+            };
+            let value = line_len + 2..line_len + 2 + length;
             let end = value.end + 2;
             let value = bytes.get(..end).map(|_| &bytes[value]).ok_or(end)?;
             Ok((Some(Request::Set(key, value)), end))
@@ -103,8 +105,7 @@ impl Door for Memcached {
     }
 
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, outcome: Outcome<'_>) {
-        let reply = if let Outcome::Done { mut reply, .. } = outcome { Reply::decode(&mut reply) } else { None };
-        match reply {
+        match outcome.reply() {
             Some(Reply { status: Status::Ok, .. }) => respond(session, cx, b"STORED\r\n"),
             Some(reply) => respond(session, cx, format!("SERVER_ERROR {}\r\n", reply.status).as_bytes()),
             None => cx.close("the outcome of the write is unknown"),
@@ -125,24 +126,8 @@ impl Door for Memcached {
         respond(session, cx, b"END\r\n");
     }
 
-    fn on_alarm(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
-
-    fn on_serving_changed(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
-
     fn memory_usage(&self, _: &mut Session, _: ConnId) -> Usage {
         Usage::default()
-    }
-
-    fn on_closed(&mut self, _: &mut Session, _: ConnId) {}
-
-    fn on_changes(&mut self, _: Index, _: RealmId, _: &[u8], _: &mut impl SessionAccess<Session>) -> bool {
-        true
-    }
-
-    fn on_expired(&mut self, _: RealmId, _: u64, _: &mut impl SessionAccess<Session>) {}
-
-    fn serves(&self, _: RealmId) -> bool {
-        false
     }
 }
 
@@ -181,7 +166,7 @@ impl super::Server for Server {
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::{BootCount, Nanos, NodeId};
+    use quorate_base::{BootCount, Index, Nanos, NodeId};
     use quorate_realms::{ApplyContext, Effects, Machine};
     use quorate_state::Command;
 
@@ -192,13 +177,8 @@ mod tests {
     fn listed_door_gets_listener_and_requests() {
         let address = "127.0.0.1:11211".parse().unwrap();
         let args = crate::Args::from_toml("memcached = '127.0.0.1:11211'").unwrap();
-        let node = NodeSettings {
-            id: NodeId(1),
-            data_dir: "data".as_ref(),
-            peer: None,
-            has_tls: false,
-            doors: &args.per_door(),
-        };
+        let doors = &args.per_door();
+        let node = NodeSettings { id: NodeId(1), data_dir: "data".as_ref(), peer: None, has_tls: false, doors };
         assert!(args.validate(&node).unwrap().0.contains(&(LISTENER, address)));
 
         let mut doors = Doors { memcached: Some(Memcached), ..Doors::default() };
@@ -210,11 +190,11 @@ mod tests {
         doors.on_bytes(session, &mut cx, b"drop a\r\nset a 0 0 5\r\nhello\r\n");
 
         let (_, _, commands) = pending.take_commands(Vec::new());
-        let ctx = ApplyContext { index: Index(1), wall_ms: 0, ticks: Nanos(0), level: 1 };
+        let context = ApplyContext { index: Index(1), wall_ms: 0, ticks: Nanos(0), level: 1 };
         let mut effects = Effects::new(true);
-        let _ = machine.apply(&ctx, &Command::decode_all(&commands).next().unwrap(), true, &mut effects).unwrap();
+        let _ = machine.apply(&context, &Command::decode_all(&commands).next().unwrap(), true, &mut effects).unwrap();
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
-        doors.on_outcome(session, &mut cx, 0, Outcome::Done { index: ctx.index, reply: &effects.reply });
+        doors.on_outcome(session, &mut cx, 0, Outcome::Done { index: context.index, reply: &effects.reply });
         doors.on_bytes(session, &mut cx, b"get a\r\n");
 
         let mut result = Vec::new();

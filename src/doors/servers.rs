@@ -5,8 +5,8 @@ macro_rules! servers {
         /// Every listener that a door can have, in the order of the list.
         pub fn listeners() -> impl Iterator<Item = (Listener, &'static ListenerSpec)> {
             let doors = [$((super::$name::Session::DOOR_ID, <super::$name::$Door as Door>::LISTENERS)),*];
-            let per_door = |(door, all): (u32, &'static [ListenerSpec])| {
-                (0..).zip(all).map(move |(index, spec)| (Listener { door, index }, spec))
+            let per_door = |(door, specs): (u32, &'static [ListenerSpec])| {
+                (0..).zip(specs).map(move |(index, spec)| (Listener { door, index }, spec))
             };
             doors.into_iter().flat_map(per_door)
         }
@@ -16,7 +16,7 @@ macro_rules! servers {
 
         /// The position in `NAMES` of the door with this id, or `NAMES.len()` if there is no such door.
         pub fn door_index(door: u32) -> usize {
-            [$(super::$name::Session::DOOR_ID),*].iter().position(|index| *index == door).unwrap_or(NAMES.len())
+            [$(super::$name::Session::DOOR_ID),*].iter().position(|id| *id == door).unwrap_or(NAMES.len())
         }
 
         /// The flags and configuration keys of all doors.
@@ -42,15 +42,15 @@ macro_rules! servers {
             }
 
             pub fn validate(&self, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Configs), ConfigError> {
-                let mut listen = Vec::new();
+                let mut all_addresses = Vec::new();
                 let configs = Configs {
                     $($name: {
                         let (addresses, config) = super::$name::Server::validate(&self.$name, node)?;
-                        listen.extend(addresses);
+                        all_addresses.extend(addresses);
                         config
                     },)*
                 };
-                Ok((listen, configs))
+                Ok((all_addresses, configs))
             }
         }
 
@@ -63,7 +63,7 @@ macro_rules! servers {
         /// The node-wide parts of all doors. Only doors that listen provide admin pages and metrics.
         pub struct Servers {
             $($name: super::$name::Server,)*
-            listen: Vec<u32>,
+            listening_doors: Vec<u32>,
             /// Lets operators browse the replicated state.
             pub browser: Browser,
         }
@@ -72,7 +72,7 @@ macro_rules! servers {
             pub fn open(configs: &Configs, addresses: &ListenAddresses, host: &Host) -> Result<Servers, ConfigError> {
                 Ok(Servers {
                     $($name: super::$name::Server::open(&configs.$name, host)?,)*
-                    listen: addresses.iter().map(|(listener, _)| listener.door).collect(),
+                    listening_doors: addresses.iter().map(|(listener, _)| listener.door).collect(),
                     browser: Browser::default(),
                 })
             }
@@ -94,17 +94,18 @@ macro_rules! servers {
                 [$(self.$name.worker()),*].into_iter().flatten()
             }
 
-            pub fn write_metrics(&self, now: Nanos, text: &mut MetricsWriter) {
-                $(if self.listen.contains(&super::$name::Session::DOOR_ID) {
-                    self.$name.write_metrics(now, text);
+            pub fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
+                $(if self.listening_doors.contains(&super::$name::Session::DOOR_ID) {
+                    self.$name.write_metrics(now, writer);
                 })*
             }
 
             /// The path prefix of each listening door's admin pages.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
-                let all = [$((super::$name::Session::DOOR_ID, <super::$name::Server as Server>::PAGE_PREFIX)),*];
-                let listen = self.listen.clone();
-                all.into_iter().filter_map(|(door, root)| Some((door, root?))).filter(move |(door, _)| listen.contains(door))
+                let prefixes = [$((super::$name::Session::DOOR_ID, <super::$name::Server as Server>::PAGE_PREFIX)),*];
+                let listening_doors = self.listening_doors.clone();
+                let pages = prefixes.into_iter().filter_map(|(door, prefix)| Some((door, prefix?)));
+                pages.filter(move |(door, _)| listening_doors.contains(door))
             }
 
             pub fn page_permission(&self, door: u32, name: &str) -> (&'static str, Permission) {

@@ -132,10 +132,10 @@ impl GrpcClient {
 
     /// Writes a message immediately, without flow control. The caller must check `has_window` first, or use `send` instead.
     pub fn write_message(&mut self, out: &mut Vec<u8>, stream: u32, message: &[u8], is_last: bool) {
-        let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-        let count = framed.len().div_ceil(frame::SIZE_MAX);
-        self.window -= framed.len() as i64;
-        for (index, part) in framed.chunks(frame::SIZE_MAX).enumerate() {
+        let framed_message = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+        let count = framed_message.len().div_ceil(frame::SIZE_MAX);
+        self.window -= framed_message.len() as i64;
+        for (index, part) in framed_message.chunks(frame::SIZE_MAX).enumerate() {
             let end_stream = is_last && index + 1 == count;
             put_frame_header(out, part.len(), frame::DATA, u8::from(end_stream) * frame::END_STREAM, stream);
             out.extend_from_slice(part);
@@ -223,9 +223,7 @@ impl GrpcClient {
                     put_frame_header(out, frame.body.len(), frame::PING, frame::ACK, 0);
                     out.extend_from_slice(frame.body);
                 }
-                frame::WINDOW_UPDATE if stream == 0 => {
-                    self.window += i64::from(frame.read_u32(0)?);
-                }
+                frame::WINDOW_UPDATE if stream == 0 => self.window += i64::from(frame.read_u32(0)?),
                 frame::WINDOW_UPDATE => {
                     let increment = i64::from(frame.read_u32(0)?);
                     self.calls.entry(stream).and_modify(|call| call.window += increment);
@@ -241,8 +239,7 @@ impl GrpcClient {
                         b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),
                         _ => {}
                     };
-                    let block = frame.content()?;
-                    self.header_decoder.decode(block, on_header)?;
+                    self.header_decoder.decode(frame.content()?, on_header)?;
                     if end_stream && self.calls.remove(&stream).is_some() {
                         let code = code.ok_or(GrpcError::MissingStatus)?;
                         events.push(GrpcEvent::Ended(stream, code, text));
@@ -250,16 +247,14 @@ impl GrpcClient {
                 }
                 frame::DATA => {
                     refill_window(out, 0, &mut self.unacked_bytes, frame.body.len());
-                    let Some(Call { input: message_buf, unacked_bytes, .. }) = self.calls.get_mut(&stream) else {
-                        continue;
-                    };
-                    refill_window(out, stream, unacked_bytes, frame.body.len());
-                    message_buf.extend_from_slice(frame.content()?);
-                    while let Some((prefix, body)) = message_buf.split_first_chunk::<5>() {
-                        let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+                    let Some(call) = self.calls.get_mut(&stream) else { continue };
+                    refill_window(out, stream, &mut call.unacked_bytes, frame.body.len());
+                    call.input.extend_from_slice(frame.content()?);
+                    while let Some((&[_compressed_flag, length @ ..], body)) = call.input.split_first_chunk::<5>() {
+                        let length = u32::from_be_bytes(length) as usize;
                         let Some(message) = body.get(..length) else { break };
                         events.push(GrpcEvent::Message(stream, message.to_vec()));
-                        message_buf.drain(..5 + length);
+                        call.input.drain(..5 + length);
                     }
                 }
                 _ => {}

@@ -65,7 +65,7 @@ struct Predicate {
     path: Vec<String>,
     fields: &'static Fields,
     condition: Condition,
-    negated: bool,
+    is_negated: bool,
 }
 
 #[derive(Debug)]
@@ -83,11 +83,10 @@ impl Filter {
         let mut predicate = |term: parse::Comparison| {
             pattern_count += usize::from(term.operator == Operator::Matches);
             term_count += 1;
-            match pattern_count > PATTERNS_MAX {
-                true => Err(Reason::TooManyPatterns),
-                false if term_count > TERMS_MAX => Err(Reason::TooManyTerms),
-                false => Predicate::new(term, fields),
+            if pattern_count > PATTERNS_MAX {
+                return Err(Reason::TooManyPatterns);
             }
+            if term_count > TERMS_MAX { Err(Reason::TooManyTerms) } else { Predicate::new(term, fields) }
         };
         let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut predicate));
         expr.map(|expr| Filter { expr, cost: pattern_count.max(1) + term_count / 8 }).map_err(FilterError)
@@ -100,7 +99,7 @@ impl Filter {
 
 impl Predicate {
     fn new(term: parse::Comparison, fields: &'static Fields) -> Result<Predicate, Reason> {
-        let parse::Comparison { path, operator, negated, value } = term;
+        let parse::Comparison { path, operator, is_negated, value } = term;
         let selector = path.join(".");
         let field_type = type_at_path(fields, &path)?;
         let coercion_error = || Reason::WrongType { value: value.clone(), selector: selector.clone() };
@@ -117,22 +116,20 @@ impl Predicate {
                 Condition::Matches(pattern::compile(&value).map_err(|error| Reason::Pattern(value, error))?)
             }
             (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => Condition::Empty,
-            _ => return Err(Reason::WrongOperator { operator: operator.name(negated), selector }),
+            _ => return Err(Reason::WrongOperator { operator: operator.name(is_negated), selector }),
         };
-        Ok(Predicate { path, fields, condition, negated })
+        Ok(Predicate { path, fields, condition, is_negated })
     }
 
     fn matches_field(&self, fields: &'static Fields, path: &[String], value: Option<&Value>) -> bool {
-        let Some((first, rest)) = path.split_first() else { return false };
-        let field = fields.iter().find(|(name, _)| name == first);
-        field.is_some_and(|(name, field_type)| {
-            self.matches_path(field_type, rest, value.and_then(|value| value.get(*name)))
-        })
+        let Some((name, rest)) = path.split_first() else { return false };
+        let value = value.and_then(|value| value.get(name));
+        field_type(fields, name).is_some_and(|field_type| self.matches_path(field_type, rest, value))
     }
 
     fn matches_path(&self, field_type: &'static FieldType, path: &[String], value: Option<&Value>) -> bool {
         match field_type {
-            _ if path.is_empty() => self.matches_value(field_type, value) != self.negated,
+            _ if path.is_empty() => self.matches_value(field_type, value) != self.is_negated,
             FieldType::Struct(fields) => self.matches_field(fields, path, value),
             // An empty list never matches, even if the predicate is negated.
             FieldType::List(fields) => value
@@ -142,8 +139,8 @@ impl Predicate {
                 Some(value) => self.matches_path(value_type, &path[1..], Some(value)),
                 // As in Consul, every pattern matches an absent key.
                 None => match self.condition {
-                    Condition::Equal(_) | Condition::Contains(_) => self.negated,
-                    Condition::Empty => !self.negated,
+                    Condition::Equal(_) | Condition::Contains(_) => self.is_negated,
+                    Condition::Empty => !self.is_negated,
                     Condition::Matches(_) => true,
                 },
             },
@@ -174,29 +171,27 @@ impl Predicate {
     }
 }
 
+fn field_type(fields: &'static Fields, name: &str) -> Option<&'static FieldType> {
+    fields.iter().find(|(field_name, _)| *field_name == name).map(|(_, field_type)| field_type)
+}
+
 fn type_at_path(fields: &'static Fields, path: &[String]) -> Result<&'static FieldType, Reason> {
     let invalid = |len: usize| Reason::UnknownSelector(path[..len].join("."));
     let mut current: Option<&'static FieldType> = None;
     for (index, name) in path.iter().enumerate() {
-        let nested_fields = match current {
-            None => fields,
-            Some(FieldType::Struct(fields) | FieldType::List(fields)) => fields,
-            Some(FieldType::Map(value_type)) => {
-                current = Some(value_type);
-                continue;
-            }
-            Some(_) => return Err(invalid(index + 1)),
+        let next = match current {
+            None => field_type(fields, name),
+            Some(FieldType::Struct(fields) | FieldType::List(fields)) => field_type(fields, name),
+            Some(FieldType::Map(value_type)) => Some(*value_type),
+            Some(_) => None,
         };
-        current = nested_fields.iter().find(|(field_name, _)| field_name == name).map(|(_, field_type)| field_type);
-        if current.is_none() {
-            return Err(invalid(index + 1));
-        }
+        current = Some(next.ok_or_else(|| invalid(index + 1))?);
     }
     current.ok_or_else(|| invalid(0))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn parse_bool(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),

@@ -59,25 +59,25 @@ mod tests {
     fn parts_decompress_to_one_text() {
         let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
         for size in [1_000, 70_000, text.len()] {
-            let (mut compressor, mut gzip, mut compressed) = (Compressor::default(), GzipStream::default(), Vec::new());
+            let (mut compressor, mut gzip, mut gzip_bytes) = (Compressor::default(), GzipStream::default(), Vec::new());
             let part_count = text.chunks(size).count();
             for (index, part) in text.chunks(size).enumerate() {
-                gzip.put(&mut compressor, part, index + 1 == part_count, &mut compressed);
+                gzip.put(&mut compressor, part, index + 1 == part_count, &mut gzip_bytes);
             }
-            assert!(compressed.len() < text.len() * 2 / 3);
-            let mut decompressed = Vec::new();
-            flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut decompressed).unwrap();
-            assert!(decompressed == text, "in parts of {size}");
+            assert!(gzip_bytes.len() < text.len() * 2 / 3);
+            let mut plain_text = Vec::new();
+            flate2::read::GzDecoder::new(&gzip_bytes[..]).read_to_end(&mut plain_text).unwrap();
+            assert!(plain_text == text, "in parts of {size}");
         }
     }
 
     #[test]
     fn an_empty_last_part_ends_the_stream() {
-        let (mut compressor, mut gzip, mut compressed) = (Compressor::default(), GzipStream::default(), Vec::new());
-        gzip.put(&mut compressor, b"hello", false, &mut compressed);
-        gzip.put(&mut compressor, b"", true, &mut compressed);
-        let mut decompressed = String::new();
-        flate2::read::GzDecoder::new(&compressed[..]).read_to_string(&mut decompressed).unwrap();
-        assert_eq!(decompressed, "hello");
+        let (mut compressor, mut gzip, mut gzip_bytes) = (Compressor::default(), GzipStream::default(), Vec::new());
+        gzip.put(&mut compressor, b"hello", false, &mut gzip_bytes);
+        gzip.put(&mut compressor, b"", true, &mut gzip_bytes);
+        let mut plain_text = String::new();
+        flate2::read::GzDecoder::new(&gzip_bytes[..]).read_to_string(&mut plain_text).unwrap();
+        assert_eq!(plain_text, "hello");
     }
 }

@@ -4,6 +4,7 @@
 use serde_json::{Map, Number, Value};
 
 use super::DecodeError;
+use super::scanner::Scanner;
 
 /// The maximum nesting depth of objects and lists.
 const DEPTH_MAX: u32 = 64;
@@ -12,45 +13,32 @@ pub fn parse(text: &str) -> Result<Map<String, Value>, DecodeError> {
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(text).map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
     }
-    let mut parser = Parser { text, position: 0 };
+    let mut parser = Parser { input: Scanner { text, position: 0 } };
     let items = parser.parse_items(DEPTH_MAX)?;
-    if parser.position < text.len() { parser.syntax_error("a name") } else { Ok(items) }
+    if parser.input.position < text.len() { parser.syntax_error("a name") } else { Ok(items) }
 }
 
 struct Parser<'a> {
-    text: &'a str,
-    position: usize,
+    input: Scanner<'a>,
 }
 
-impl<'a> Parser<'a> {
-    fn rest(&self) -> &'a str {
-        &self.text[self.position..]
-    }
-
+impl Parser<'_> {
     fn syntax_error<T>(&self, expected: &str) -> Result<T, DecodeError> {
-        let consumed = &self.text[..self.position];
-        let line = consumed.matches('\n').count() + 1;
-        let column = consumed.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        let (line, column) = self.input.line_and_column();
         Err(DecodeError(format!("at {line}:{column}: {expected} is expected")))
-    }
-
-    fn consume(&mut self, token: &str) -> bool {
-        let is_match = self.rest().starts_with(token);
-        self.position += if is_match { token.len() } else { 0 };
-        is_match
     }
 
     /// Skips whitespace and comments.
     fn skip_whitespace(&mut self) -> Result<(), DecodeError> {
         loop {
-            let rest = self.rest();
-            self.position += rest.len() - rest.trim_start().len();
-            let rest = self.rest();
+            let rest = self.input.rest();
+            self.input.position += rest.len() - rest.trim_start().len();
+            let rest = self.input.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
-                self.position += rest.find('\n').unwrap_or(rest.len());
+                self.input.position += rest.find('\n').unwrap_or(rest.len());
             } else if rest.starts_with("/*") {
                 let Some(end) = rest.find("*/") else { return self.syntax_error("the end of this comment") };
-                self.position += end + 2;
+                self.input.position += end + 2;
             } else {
                 return Ok(());
             }
@@ -70,11 +58,11 @@ impl<'a> Parser<'a> {
                     return self.syntax_error("less nesting");
                 };
                 self.skip_whitespace()?;
-                if self.consume("=") {
+                if self.input.consume("=") {
                     self.skip_whitespace()?;
                     break self.parse_value(depth)?;
                 }
-                if self.rest().starts_with('{') {
+                if self.input.rest().starts_with('{') {
                     break self.parse_value(depth)?;
                 }
                 match self.parse_name()? {
@@ -86,17 +74,17 @@ impl<'a> Parser<'a> {
             let value = labels.into_iter().rev().fold(value, |value, label| Map::from_iter([(label, value)]).into());
             insert_item(&mut items, name, value, label_count);
             self.skip_whitespace()?;
-            self.consume(",");
+            self.input.consume(",");
         }
     }
 
     fn parse_name(&mut self) -> Result<Option<String>, DecodeError> {
-        let rest = self.rest();
+        let rest = self.input.rest();
         if rest.starts_with('"') {
             return self.parse_string().map(Some);
         }
         let end = rest.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.')).unwrap_or(rest.len());
-        self.position += end;
+        self.input.position += end;
         Ok(Some(rest[..end].to_string()).filter(|name| !name.is_empty()))
     }
 
@@ -104,18 +92,18 @@ impl<'a> Parser<'a> {
         if depth == 0 {
             return self.syntax_error("less nesting");
         }
-        let rest = self.rest();
+        let rest = self.input.rest();
         if rest.starts_with('"') {
             return self.parse_string().map(Value::from);
         }
-        if self.consume("<<") {
+        if self.input.consume("<<") {
             return self.parse_heredoc().map(Value::from);
         }
-        if self.consume("{") {
+        if self.input.consume("{") {
             let items = self.parse_items(depth - 1)?;
-            return if self.consume("}") { Ok(items.into()) } else { self.syntax_error("a name or \"}\"") };
+            return if self.input.consume("}") { Ok(items.into()) } else { self.syntax_error("a name or \"}\"") };
         }
-        if self.consume("[") {
+        if self.input.consume("[") {
             return self.parse_list(depth - 1);
         }
         let end =
@@ -126,36 +114,34 @@ impl<'a> Parser<'a> {
             "false" => Some(Value::Bool(false)),
             _ => parse_number(word).map(Value::Number),
         };
-        match value {
-            Some(value) => {
-                self.position += end;
-                Ok(value)
-            }
-            None => self.syntax_error("a value: a quoted string, a number, true, false, a list or an object"),
-        }
+        let Some(value) = value else {
+            return self.syntax_error("a value: a quoted string, a number, true, false, a list or an object");
+        };
+        self.input.position += end;
+        Ok(value)
     }
 
     fn parse_list(&mut self, depth: u32) -> Result<Value, DecodeError> {
         let mut elements = Vec::new();
         loop {
             self.skip_whitespace()?;
-            if self.consume("]") {
+            if self.input.consume("]") {
                 return Ok(elements.into());
             }
             elements.push(self.parse_value(depth)?);
             self.skip_whitespace()?;
-            if !self.consume(",") && !self.rest().starts_with(']') {
+            if !self.input.consume(",") && !self.input.rest().starts_with(']') {
                 return self.syntax_error("\",\" or \"]\"");
             }
         }
     }
 
     fn parse_string(&mut self) -> Result<String, DecodeError> {
-        let rest = self.rest();
-        let mut escaped = false;
+        let rest = self.input.rest();
+        let mut is_escaped = false;
         let end = rest[1..].find(|c| {
-            let is_closing_quote = c == '"' && !escaped;
-            escaped = c == '\\' && !escaped;
+            let is_closing_quote = c == '"' && !is_escaped;
+            is_escaped = c == '\\' && !is_escaped;
             is_closing_quote || c == '\n'
         });
         let Some(end) = end.filter(|end| rest.as_bytes()[end + 1] == b'"') else {
@@ -164,14 +150,14 @@ impl<'a> Parser<'a> {
         let Ok(text) = serde_json::from_str(&rest[..end + 2].replace('\t', "\\t")) else {
             return self.syntax_error("a string with valid escapes");
         };
-        self.position += end + 2;
+        self.input.position += end + 2;
         Ok(text)
     }
 
     /// Parses a heredoc after its `<<`. With `<<-`, the indentation of the closing line is removed from every line.
     fn parse_heredoc(&mut self) -> Result<String, DecodeError> {
-        let is_indented = self.consume("-");
-        let rest = self.rest();
+        let is_indented = self.input.consume("-");
+        let rest = self.input.rest();
         let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty()) else {
             return self.syntax_error("a heredoc delimiter");
         };
@@ -179,7 +165,7 @@ impl<'a> Parser<'a> {
         for line in body.split_inclusive('\n') {
             if line.trim() == delimiter {
                 let length: usize = lines.iter().map(|line: &&str| line.len()).sum();
-                self.position += name.len() + 1 + length + line.trim_end().len();
+                self.input.position += name.len() + 1 + length + line.trim_end().len();
                 let indent = if is_indented { line.len() - line.trim_start().len() } else { 0 };
                 return Ok(lines.iter().map(|line| line.get(indent..).unwrap_or(line)).collect());
             }
@@ -210,9 +196,7 @@ fn insert_item(items: &mut Map<String, Value>, name: String, value: Value, label
             *existing = Value::Array(vec![existing.take(), value])
         }
         (Some(Value::Array(elements)), value @ Value::Object(_)) => elements.push(value),
-        (_, value) => {
-            items.insert(name, value);
-        }
+        (_, value) => _ = items.insert(name, value),
     }
 }
 

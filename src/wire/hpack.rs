@@ -97,9 +97,8 @@ impl Decoder {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
         let dynamic_entry = index.checked_sub(STATIC_TABLE.len() + 1).and_then(|position| self.entries.get(position));
-        dynamic_entry
-            .map(|entry| entry.text.split_at(entry.name_len))
-            .ok_or_else(|| decode_error("unknown table index"))
+        let entry = dynamic_entry.ok_or_else(|| decode_error("unknown table index"))?;
+        Ok(entry.text.split_at(entry.name_len))
     }
 
     fn insert(&mut self, entry: Entry) {
@@ -188,13 +187,13 @@ struct CodeRange {
 
 const CODE_BITS_MIN: u32 = 5;
 const CODE_BITS_MAX: u32 = 30;
-const CODE_RANGES: [CodeRange; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize] = build_huffman_tables().0;
+const CODE_LENGTH_COUNT: usize = (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize;
+const CODE_RANGES: [CodeRange; CODE_LENGTH_COUNT] = build_huffman_tables().0;
 /// The symbols, in the order of their codes.
 const SYMBOLS: [u8; 256] = build_huffman_tables().1;
 
-const fn build_huffman_tables() -> ([CodeRange; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize], [u8; 256]) {
-    let mut ranges =
-        [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 }; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize];
+const fn build_huffman_tables() -> ([CodeRange; CODE_LENGTH_COUNT], [u8; 256]) {
+    let mut ranges = [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 }; CODE_LENGTH_COUNT];
     let (mut symbols, mut count, mut code, mut bits) = ([0; 256], 0, 0u64, CODE_BITS_MIN);
     while bits <= CODE_BITS_MAX {
         let first = code << (32 - bits);
@@ -246,15 +245,11 @@ fn huffman_decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
 mod tests {
     use super::*;
 
-    fn from_hex(hex: &str) -> Vec<u8> {
-        let digits: Vec<u8> = hex.bytes().filter(|raw| *raw != b' ').collect();
-        hex::decode(digits).unwrap()
-    }
-
     fn decode_hex(decoder: &mut Decoder, hex: &str) -> Vec<String> {
         let mut headers = Vec::new();
         let text = |raw: &[u8]| String::from_utf8(raw.to_vec()).unwrap();
-        decoder.decode(&from_hex(hex), |name, value| headers.push(format!("{}: {}", text(name), text(value)))).unwrap();
+        let block = hex::decode(hex.replace(' ', "")).unwrap();
+        decoder.decode(&block, |name, value| headers.push(format!("{}: {}", text(name), text(value)))).unwrap();
         headers
     }
 
@@ -280,7 +275,8 @@ mod tests {
             let mut code = range.first >> (32 - range.bits);
             while position < 256 && u32::from(HUFFMAN_CODE_BITS[SYMBOLS[position] as usize]) == range.bits {
                 codes[SYMBOLS[position] as usize] = (code, range.bits);
-                (position, code) = (position + 1, code + 1);
+                position += 1;
+                code += 1;
             }
         }
         assert_eq!(codes[b'0' as usize], (0, 5));
@@ -319,10 +315,8 @@ mod tests {
         decoder.decode(&[0x20], |_, _| {}).unwrap();
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (0, 0));
         assert!(decoder.decode(&[0x80 | 62], |_, _| {}).is_err());
-        assert!(
-            decoder.decode(&[0x3f, 0xff, 0xff, 0x7f], |_, _| {}).is_err(),
-            "the table may not exceed its default size"
-        );
+        let oversized_table = [0x3f, 0xff, 0xff, 0x7f];
+        assert!(decoder.decode(&oversized_table, |_, _| {}).is_err(), "the table may not exceed its default size");
     }
 
     #[test]
@@ -331,12 +325,9 @@ mod tests {
         put_header(&mut block, (31, b""), b"application/grpc");
         put_header(&mut block, (0, b"grpc-message"), &[b'm'; 300]);
         put_header(&mut block, (8, b""), b"503");
-        let mut headers = Vec::new();
-        Decoder::default().decode(&block, |name, value| headers.push((name.to_vec(), value.to_vec()))).unwrap();
-        assert_eq!(headers[0], (b":status".to_vec(), b"200".to_vec()));
-        assert_eq!(headers[1], (b"content-type".to_vec(), b"application/grpc".to_vec()));
-        assert_eq!(headers[2], (b"grpc-message".to_vec(), vec![b'm'; 300]));
-        assert_eq!(headers[3], (b":status".to_vec(), b"503".to_vec()));
+        let message = format!("grpc-message: {}", "m".repeat(300));
+        let expected = [":status: 200", "content-type: application/grpc", &message, ":status: 503"];
+        assert_eq!(decode_hex(&mut Decoder::default(), &hex::encode(block)), expected);
     }
 
     #[test]

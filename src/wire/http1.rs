@@ -17,7 +17,7 @@ pub const EMPTY_HEADERS: [httparse::Header<'static>; HEADERS_MAX] = [httparse::E
 #[derive(Debug, Default)]
 pub struct RequestReader {
     /// Whether `100 Continue` has been sent for the current request.
-    continue_sent: bool,
+    has_sent_continue: bool,
     /// The state of an incomplete chunked body.
     chunked_body: Option<Box<ChunkedBody>>,
 }
@@ -129,16 +129,14 @@ pub fn accepts_gzip(headers: Headers<'_, '_>) -> bool {
 
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
-/// A request without its body.
+/// A parsed request line with its headers.
 struct RequestHead<'a, 'h> {
-    length: usize,
-    method: &'a str,
-    target: &'a str,
-    headers: Headers<'a, 'h>,
-    should_close: bool,
-    is_http10: bool,
-    /// The body's length and whether it is chunked. See `Headers::body_framing`.
-    body_framing: (usize, bool),
+    /// The request, with an empty body.
+    request: Request<'a, 'h>,
+    head_len: usize,
+    /// The value of `Content-Length`, or 0.
+    body_len: usize,
+    is_chunked: bool,
 }
 
 fn read_head<'a, 'h>(
@@ -146,7 +144,7 @@ fn read_head<'a, 'h>(
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
 ) -> Result<RequestHead<'a, 'h>, ParseResult<'a, 'h>> {
     let mut request = httparse::Request::new(headers);
-    let length = match request.parse(bytes) {
+    let head_len = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) if length <= HEAD_MAX => length,
         Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => {
             return Err(ParseResult::Incomplete(bytes.len() + 1));
@@ -159,9 +157,10 @@ fn read_head<'a, 'h>(
     let (method, target) = (request.method.unwrap_or_default(), request.path.unwrap_or_default());
     let (headers, is_http10) = (Headers(request.headers), request.version == Some(0));
     let should_close = headers.should_close(is_http10);
-    let body_framing =
+    let (body_len, is_chunked) =
         headers.body_framing().ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
-    Ok(RequestHead { length, method, target, headers, should_close, is_http10, body_framing })
+    let request = Request { method, target, headers, body: Cow::Borrowed(&[]), should_close, is_http10 };
+    Ok(RequestHead { request, head_len, body_len, is_chunked })
 }
 
 /// Takes only the head of a request, so that the caller can stream the body. Also returns the body's length, or `None` if the
@@ -171,17 +170,15 @@ pub fn take_head<'a, 'h>(
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
     out: &mut Vec<u8>,
 ) -> (ParseResult<'a, 'h>, Option<u64>) {
-    let head = match read_head(input, headers) {
+    let RequestHead { request, head_len, body_len, is_chunked } = match read_head(input, headers) {
         Ok(head) => head,
         Err(result) => return (result, None),
     };
-    let RequestHead { length, method, target, headers, should_close, is_http10, body_framing } = head;
-    if headers.has_token("expect", "100-continue") {
+    if request.headers.has_token("expect", "100-continue") {
         out.extend_from_slice(CONTINUE);
     }
-    *input = &input[length..];
-    let request = Request { method, target, headers, body: Cow::Borrowed(&[]), should_close, is_http10 };
-    (ParseResult::Complete(request), (!body_framing.1).then_some(body_framing.0 as u64))
+    *input = &input[head_len..];
+    (ParseResult::Complete(request), (!is_chunked).then_some(body_len as u64))
 }
 
 impl RequestReader {
@@ -200,18 +197,16 @@ impl RequestReader {
         out: &mut Vec<u8>,
     ) -> ParseResult<'a, 'h> {
         let bytes = *input;
-        let RequestHead { length: head_len, method, target, headers, should_close, is_http10, body_framing } =
-            match read_head(bytes, headers) {
-                Ok(head) => head,
-                Err(result) => return result,
-            };
-        let (length, is_chunked) = body_framing;
-        if length > body_max {
+        let RequestHead { request, head_len, body_len, is_chunked } = match read_head(bytes, headers) {
+            Ok(head) => head,
+            Err(result) => return result,
+        };
+        if body_len > body_max {
             return ParseResult::Invalid(413, "the request body is too large");
         }
-        let is_complete = !is_chunked && bytes.len() >= head_len + length;
-        if !is_complete && headers.has_token("expect", "100-continue") && !self.continue_sent {
-            self.continue_sent = true;
+        let is_complete = !is_chunked && bytes.len() >= head_len + body_len;
+        if !is_complete && request.headers.has_token("expect", "100-continue") && !self.has_sent_continue {
+            self.has_sent_continue = true;
             out.extend_from_slice(CONTINUE);
         }
         let (end, body) = if is_chunked {
@@ -220,13 +215,13 @@ impl RequestReader {
                 Err(result) => return result,
             }
         } else if is_complete {
-            (head_len + length, Cow::Borrowed(&bytes[head_len..head_len + length]))
+            (head_len + body_len, Cow::Borrowed(&bytes[head_len..head_len + body_len]))
         } else {
-            return ParseResult::Incomplete(head_len + length);
+            return ParseResult::Incomplete(head_len + body_len);
         };
-        self.continue_sent = false;
+        self.has_sent_continue = false;
         *input = &bytes[end..];
-        ParseResult::Complete(Request { method, target, headers, body, should_close, is_http10 })
+        ParseResult::Complete(Request { body, ..request })
     }
 
     fn read_chunks<'a, 'h>(
@@ -235,21 +230,17 @@ impl RequestReader {
         head_len: usize,
         body_max: usize,
     ) -> Result<ChunkedBody, ParseResult<'a, 'h>> {
-        let chunked_body = self
-            .chunked_body
-            .get_or_insert_with(|| ChunkedBody { parsed_bytes: head_len, ..ChunkedBody::default() }.into());
+        let new_body = || Box::new(ChunkedBody { parsed_bytes: head_len, ..ChunkedBody::default() });
+        let chunked_body = self.chunked_body.get_or_insert_with(new_body);
         loop {
             let mut rest = &bytes[chunked_body.parsed_bytes..];
-            let chunk = take_chunk(&mut rest, body_max - chunked_body.body.len());
-            match chunk {
-                Ok(Chunk::Incomplete(needed)) => {
-                    return Err(ParseResult::Incomplete(chunked_body.parsed_bytes + needed));
-                }
+            match take_chunk(&mut rest, body_max - chunked_body.body.len()) {
+                Ok(Chunk::Incomplete(len)) => return Err(ParseResult::Incomplete(chunked_body.parsed_bytes + len)),
                 Ok(Chunk::Bytes(part)) => {
                     chunked_body.body.extend_from_slice(part);
-                    let consumed = bytes.len() - rest.len() - chunked_body.parsed_bytes;
+                    let consumed_bytes = bytes.len() - rest.len() - chunked_body.parsed_bytes;
                     chunked_body.excess_overhead =
-                        (chunked_body.excess_overhead + consumed).saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
+                        (chunked_body.excess_overhead + consumed_bytes).saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
                     if chunked_body.excess_overhead > EXCESS_OVERHEAD_MAX {
                         return Err(ParseResult::Invalid(400, "the chunked body has too much overhead"));
                     }
@@ -258,9 +249,7 @@ impl RequestReader {
                     chunked_body.parsed_bytes = bytes.len() - rest.len();
                     return Ok(*self.chunked_body.take().expect("the body was inserted above"));
                 }
-                Err(_) => {
-                    return Err(ParseResult::Invalid(400, "the chunked body is malformed or too large"));
-                }
+                Err(_) => return Err(ParseResult::Invalid(400, "the chunked body is malformed or too large")),
             }
             chunked_body.parsed_bytes = bytes.len() - rest.len();
         }
@@ -291,9 +280,8 @@ pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
 /// Escapes the bytes that may not appear in a path.
 pub fn percent_encode(path: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
-    path.iter()
-        .map(|byte| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+    let encode = |byte: &u8| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") };
+    path.iter().map(encode).collect()
 }
 
 /// Appends a number in decimal.
@@ -367,25 +355,25 @@ mod tests {
 
     /// Feeds `stream` to a reader, `step` bytes at a time. Returns the requests and the reader's output.
     fn take(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
-        let (mut reader, mut parsed_requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
+        let (mut reader, mut requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
         let (mut start, mut end) = (0, step.min(stream.len()));
         loop {
             let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
             match reader.take(&mut input, &mut headers, 100, &mut out) {
                 ParseResult::Complete(Request { method, target, body, .. }) => {
-                    parsed_requests.push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
+                    requests.push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
                     start = end - input.len();
                 }
                 ParseResult::Incomplete(bytes) => {
                     assert!(bytes > input.len(), "the reader asks for more input than it has");
                     if end == stream.len() {
-                        return (parsed_requests, out);
+                        return (requests, out);
                     }
                     end = (end + step).min(stream.len());
                 }
                 ParseResult::Invalid(status, _) => {
-                    parsed_requests.push(status.to_string());
-                    return (parsed_requests, out);
+                    requests.push(status.to_string());
+                    return (requests, out);
                 }
             }
         }
@@ -404,12 +392,8 @@ mod tests {
         let stream = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\nPUT /b HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello\
             PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
-            let (parsed_requests, out) = take(stream, step);
-            assert_eq!(
-                parsed_requests,
-                ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "],
-                "in steps of {step} bytes"
-            );
+            let (requests, out) = take(stream, step);
+            assert_eq!(requests, ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "], "in steps of {step} bytes");
             assert!(out.is_empty());
         }
     }
@@ -417,8 +401,8 @@ mod tests {
     #[test]
     fn a_waiting_client_gets_one_100_continue() {
         let stream = b"PUT /b HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nhello";
-        let (parsed_requests, out) = take(stream, 3);
-        assert_eq!(parsed_requests, ["PUT /b hello"]);
+        let (requests, out) = take(stream, 3);
+        assert_eq!(requests, ["PUT /b hello"]);
         assert_eq!(out, b"HTTP/1.1 100 Continue\r\n\r\n");
         assert!(take(stream, 1000).1.is_empty(), "the body has already arrived");
     }

@@ -67,10 +67,8 @@ impl<'a> Frame<'a> {
         let padding_error = || DecodeError("an HTTP/2 frame's padding is longer than the frame".into());
         let mut body = self.body;
         if self.flags & frame::PADDED != 0 {
-            let (&pad, rest) = body.split_first().ok_or_else(padding_error)?;
-            body = rest
-                .get(..rest.len().checked_sub(pad as usize).ok_or_else(padding_error)?)
-                .ok_or_else(padding_error)?;
+            let (&padding_len, rest) = body.split_first().ok_or_else(padding_error)?;
+            body = &rest[..rest.len().checked_sub(padding_len.into()).ok_or_else(padding_error)?];
         }
         if self.kind == frame::HEADERS && self.flags & frame::PRIORITY != 0 {
             body = body.get(5..).ok_or_else(padding_error)?;

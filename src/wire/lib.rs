@@ -27,6 +27,7 @@ pub mod msgpack;
 pub mod pattern;
 pub mod protobuf;
 pub mod response;
+mod scanner;
 pub mod schema;
 pub mod server;
 pub mod tar;

@@ -1,12 +1,12 @@
 //! MessagePack as Go programs write it: strings and bytes are one type, and structs are maps.
 
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 
 use super::DecodeError;
 
 /// The maximum nesting depth.
 const DEPTH_MAX: usize = 32;
-/// The maximum total number of elements in one parsed value. This bounds memory, because one byte of input can take up to 50
+/// The maximum total number of elements in one parsed value. The limit bounds memory, because one byte of input can take up to 50
 /// bytes of memory.
 const VALUES_MAX: usize = 2 << 20;
 
@@ -28,104 +28,93 @@ enum ParseError {
     Invalid(&'static str),
 }
 
-fn take_bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError> {
-    let (prefix, tail) = rest.split_at_checked(length).ok_or(ParseError::Incomplete)?;
-    *rest = tail;
-    Ok(prefix)
+struct Reader<'a> {
+    rest: &'a [u8],
+    /// The number of values read so far, including nested ones.
+    value_count: usize,
 }
 
-/// Takes a big-endian number of `length` bytes.
-fn take_uint(rest: &mut &[u8], length: usize) -> Result<u64, ParseError> {
-    Ok(take_bytes(rest, length)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+impl<'a> Reader<'a> {
+    fn bytes(&mut self, length: usize) -> Result<&'a [u8], ParseError> {
+        self.rest.split_off(..length).ok_or(ParseError::Incomplete)
+    }
+
+    /// Reads a big-endian number of `width` bytes.
+    fn uint(&mut self, width: usize) -> Result<u64, ParseError> {
+        Ok(self.bytes(width)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    }
+
+    /// Reads the length of a string, an extension, a list or a map. The length is either part of the tag or follows it. Returns 0
+    /// for other tags.
+    fn length(&mut self, tag: u8) -> Result<usize, ParseError> {
+        Ok(match tag {
+            0x80..=0x9f => u64::from(tag & 15),
+            0xa0..=0xbf => u64::from(tag & 31),
+            0xc4 | 0xc7 | 0xd9 => self.uint(1)?,
+            0xc5 | 0xc8 | 0xda | 0xdc | 0xde => self.uint(2)?,
+            0xc6 | 0xc9 | 0xdb | 0xdd | 0xdf => self.uint(4)?,
+            0xd4..=0xd8 => 1 << (tag - 0xd4),
+            _ => 0,
+        } as usize)
+    }
+
+    fn value(&mut self, depth: usize) -> Result<Value<'a>, ParseError> {
+        if depth > DEPTH_MAX {
+            return Err(ParseError::Invalid("MessagePack values are nested too deeply"));
+        }
+        self.value_count += 1;
+        if self.value_count > VALUES_MAX {
+            return Err(ParseError::Invalid("a MessagePack value has too many elements"));
+        }
+        let tag = self.bytes(1)?[0];
+        let length = self.length(tag)?;
+        Ok(match tag {
+            0..=0x7f | 0xe0..=0xff => Value::Int((tag as i8).into()),
+            0x80..=0x8f | 0xde | 0xdf => {
+                Value::Map((0..length).map(|_| self.field(depth + 1)).collect::<Result<_, _>>()?)
+            }
+            0x90..=0x9f | 0xdc | 0xdd => {
+                Value::List((0..length).map(|_| self.value(depth + 1)).collect::<Result<_, _>>()?)
+            }
+            0xa0..=0xbf | 0xc4..=0xc6 | 0xd9..=0xdb => Value::Raw(self.bytes(length)?),
+            0xc0 => Value::Nil,
+            0xc1 => return Err(ParseError::Invalid("invalid MessagePack tag")),
+            0xc2 | 0xc3 => Value::Bool(tag == 0xc3),
+            // An extension has a type byte before its data.
+            0xc7..=0xc9 | 0xd4..=0xd8 => Value::Raw(&self.bytes(length + 1)?[1..]),
+            0xca => Value::Float(f32::from_bits(self.uint(4)? as u32).into()),
+            0xcb => Value::Float(f64::from_bits(self.uint(8)?)),
+            0xcc..=0xcf => {
+                let number = self.uint(1 << (tag - 0xcc))?;
+                i64::try_from(number).map_or(Value::Uint(number), Value::Int)
+            }
+            0xd0 => Value::Int((self.uint(1)? as i8).into()),
+            0xd1 => Value::Int((self.uint(2)? as i16).into()),
+            0xd2 => Value::Int((self.uint(4)? as i32).into()),
+            0xd3 => Value::Int(self.uint(8)? as i64),
+        })
+    }
+
+    fn field(&mut self, depth: usize) -> Result<(&'a [u8], Value<'a>), ParseError> {
+        match self.value(depth)? {
+            Value::Raw(name) => Ok((name, self.value(depth)?)),
+            _ => Err(ParseError::Invalid("a MessagePack map key is not a string")),
+        }
+    }
 }
 
 impl<'a> Value<'a> {
     /// Takes one value off the front of `input`. Returns `None` if it is incomplete.
     pub fn take(input: &mut &'a [u8]) -> Result<Option<Value<'a>>, DecodeError> {
-        let (mut rest, mut values_left) = (*input, VALUES_MAX);
-        match Value::read(&mut rest, 0, &mut values_left) {
+        let mut reader = Reader { rest: input, value_count: 0 };
+        match reader.value(0) {
             Ok(value) => {
-                *input = rest;
+                *input = reader.rest;
                 Ok(Some(value))
             }
             Err(ParseError::Incomplete) => Ok(None),
             Err(ParseError::Invalid(reason)) => Err(DecodeError(reason.into())),
         }
-    }
-
-    /// Parses one value recursively. `values_left` is the remaining budget of `VALUES_MAX`.
-    fn read(rest: &mut &'a [u8], depth: usize, values_left: &mut usize) -> Result<Value<'a>, ParseError> {
-        if depth > DEPTH_MAX {
-            return Err(ParseError::Invalid("MessagePack values are nested too deeply"));
-        }
-        *values_left =
-            values_left.checked_sub(1).ok_or(ParseError::Invalid("a MessagePack value has too many elements"))?;
-        let tag = take_bytes(rest, 1)?[0];
-        let signed = |number: u64, bits: u32| Value::Int(((number << (64 - bits)) as i64) >> (64 - bits));
-        Ok(match tag {
-            0..=0x7f => Value::Int(tag.into()),
-            0x80..=0x8f => Value::read_map(rest, usize::from(tag & 15), depth, values_left)?,
-            0x90..=0x9f => Value::read_list(rest, usize::from(tag & 15), depth, values_left)?,
-            0xa0..=0xbf => Value::Raw(take_bytes(rest, usize::from(tag & 31))?),
-            0xc0 => Value::Nil,
-            0xc2 | 0xc3 => Value::Bool(tag == 0xc3),
-            0xc4..=0xc6 => {
-                let length = take_uint(rest, 1 << (tag - 0xc4))? as usize;
-                Value::Raw(take_bytes(rest, length)?)
-            }
-            // An extension: a type byte, then data.
-            0xc7..=0xc9 => {
-                let length = take_uint(rest, 1 << (tag - 0xc7))? as usize;
-                Value::Raw(&take_bytes(rest, length + 1)?[1..])
-            }
-            0xca => Value::Float(f32::from_bits(take_uint(rest, 4)? as u32).into()),
-            0xcb => Value::Float(f64::from_bits(take_uint(rest, 8)?)),
-            0xcc..=0xcf => match take_uint(rest, 1 << (tag - 0xcc))? {
-                value if value > i64::MAX as u64 => Value::Uint(value),
-                value => Value::Int(value as i64),
-            },
-            0xd0..=0xd3 => {
-                let length = 1 << (tag - 0xd0);
-                signed(take_uint(rest, length)?, 8 * length as u32)
-            }
-            0xd4..=0xd8 => Value::Raw(&take_bytes(rest, (1 << (tag - 0xd4)) + 1)?[1..]),
-            0xd9..=0xdb => {
-                let length = take_uint(rest, 1 << (tag - 0xd9))? as usize;
-                Value::Raw(take_bytes(rest, length)?)
-            }
-            0xdc | 0xdd => {
-                let length = take_uint(rest, 2 << (tag - 0xdc))? as usize;
-                Value::read_list(rest, length, depth, values_left)?
-            }
-            0xde | 0xdf => {
-                let length = take_uint(rest, 2 << (tag - 0xde))? as usize;
-                Value::read_map(rest, length, depth, values_left)?
-            }
-            0xe0..=0xff => Value::Int((tag as i8).into()),
-            0xc1 => return Err(ParseError::Invalid("invalid MessagePack tag")),
-        })
-    }
-
-    fn read_list(
-        rest: &mut &'a [u8],
-        length: usize,
-        depth: usize,
-        values_left: &mut usize,
-    ) -> Result<Value<'a>, ParseError> {
-        Ok(Value::List((0..length).map(|_| Value::read(rest, depth + 1, values_left)).collect::<Result<_, _>>()?))
-    }
-
-    fn read_map(
-        rest: &mut &'a [u8],
-        length: usize,
-        depth: usize,
-        values_left: &mut usize,
-    ) -> Result<Value<'a>, ParseError> {
-        let mut field = |_| match Value::read(rest, depth + 1, values_left)? {
-            Value::Raw(name) => Ok((name, Value::read(rest, depth + 1, values_left)?)),
-            _ => Err(ParseError::Invalid("a MessagePack map key is not a string")),
-        };
-        Ok(Value::Map((0..length).map(&mut field).collect::<Result<_, _>>()?))
     }
 
     /// Looks up a field of a map. Returns `Nil` if it is absent.
@@ -156,9 +145,7 @@ impl<'a> Value<'a> {
             Value::Raw(bytes) => String::from_utf8_lossy(bytes).into(),
             Value::List(items) => items.iter().map(Value::to_json).collect(),
             Value::Map(items) => {
-                let field =
-                    |(name, value): &(&[u8], Value<'_>)| (String::from_utf8_lossy(name).into_owned(), value.to_json());
-                items.iter().map(field).collect::<Map<_, _>>().into()
+                items.iter().map(|(name, value)| (String::from_utf8_lossy(name), value.to_json())).collect()
             }
         }
     }

@@ -15,7 +15,7 @@ use regex::{Captures, Error, Regex, RegexBuilder};
 /// The maximum length of a pattern, in bytes.
 const PATTERN_LEN_MAX: usize = 4 << 10;
 
-/// The maximum size of a compiled pattern. This keeps compilation below about 2 ms.
+/// The maximum size of a compiled pattern. The limit keeps compilation below about 2 ms.
 const COMPILED_SIZE_MAX: usize = 64 << 10;
 
 /// The capacity of each of the two maps in a thread's `PatternCache`. It exceeds the number of patterns in all events that the
@@ -88,26 +88,24 @@ fn match_prefix(text: &str) -> &str {
 
 impl PatternCache {
     fn get(&mut self, text: &str) -> CompileResult {
-        if let Some(cached) = self.current.get(text) {
-            return cached.clone();
+        if let Some(result) = self.current.get(text) {
+            return result.clone();
         }
-        let compiled = self.previous.remove(text).unwrap_or_else(|| {
+        let result = self.previous.remove(text).unwrap_or_else(|| {
             self.compile_count += 1;
             compile_uncached(text)
         });
         if self.current.len() == CACHE_CAPACITY {
             self.previous = take(&mut self.current);
         }
-        self.current.insert(text.into(), compiled.clone());
-        compiled
+        self.current.insert(text.into(), result.clone());
+        result
     }
 }
 
 fn compile_uncached(text: &str) -> CompileResult {
-    let regex = RegexBuilder::new(&go::translate(text)?)
-        .size_limit(COMPILED_SIZE_MAX)
-        .dfa_size_limit(COMPILED_SIZE_MAX)
-        .build();
+    let mut builder = RegexBuilder::new(&go::translate(text)?);
+    let regex = builder.size_limit(COMPILED_SIZE_MAX).dfa_size_limit(COMPILED_SIZE_MAX).build();
     regex.map(|regex| Pattern(regex.into())).map_err(|error| match error {
         Error::CompiledTooBig(_) => PatternError::TooLarge,
         error => error.into(),

@@ -227,10 +227,10 @@ mod tests {
             put_field(&mut expected_bytes, 5, b"end");
             assert!(out == expected_bytes, "a nested message of {length} bytes is encoded like a bytes field");
             let mut reader = fields(&out);
-            let decoded: Vec<_> = reader.by_ref().collect();
+            let decoded_fields: Vec<_> = reader.by_ref().collect();
             assert!(reader.is_valid());
             let expected = [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&inner)), (5, Value::Bytes(b"end"))];
-            assert!(decoded == expected);
+            assert!(decoded_fields == expected);
         }
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {
             let mut out = Vec::new();
@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn malformed_messages_are_an_error() {
-        let fixed = [0x09, 1, 0, 0, 0, 0, 0, 0, 0, 0x15, 2, 0, 0, 0];
-        assert_eq!(fields(&fixed).collect::<Vec<_>>(), [(1, Value::Fixed(1)), (2, Value::Fixed(2))]);
+        let fixed_fields = [0x09, 1, 0, 0, 0, 0, 0, 0, 0, 0x15, 2, 0, 0, 0];
+        assert_eq!(fields(&fixed_fields).collect::<Vec<_>>(), [(1, Value::Fixed(1)), (2, Value::Fixed(2))]);
         for input in [&[0x0a, 5, 1][..], &[0x08], &[0x0b], &[0x00, 1], &[0x08, 0xff, 0xff]] {
             let mut reader = fields(input);
             assert!(reader.by_ref().count() == 0 && !reader.is_valid(), "{input:?}");

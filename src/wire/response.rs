@@ -73,7 +73,8 @@ impl<'a, const N: usize> Response<'a, N> {
             let length = length.filter(|&length| length <= max);
             let length = length.ok_or_else(|| DecodeError("Content-Length is invalid or too large".into()))?;
             let Some((body, tail)) = rest.split_at_checked(length) else { return Ok(BodyStatus::Partial) };
-            (self.body, rest) = (Cow::Borrowed(body), tail);
+            self.body = Cow::Borrowed(body);
+            rest = tail;
         }
         *input = rest;
         Ok(BodyStatus::Complete)

@@ -321,28 +321,22 @@ impl<C> Server<C> {
             return Err(connection_error(error::FLOW_CONTROL_ERROR, "DATA exceeds the flow-control window"));
         }
         self.return_credit(length, out);
-        let (stream, end) = (frame.stream, frame.flags & frame::END_STREAM != 0);
+        let (stream, end_stream) = (frame.stream, frame.flags & frame::END_STREAM != 0);
         if stream == 0 || stream > self.last_stream_id {
             return Err(connection_error(error::PROTOCOL_ERROR, "DATA on a stream that was never opened"));
         }
-        let bytes = match (frame.flags & frame::PADDED, frame.body) {
-            (0, body) => body,
-            (_, body) => {
-                let pad = body.first().map_or(0, |pad| usize::from(*pad));
-                let end = body.len().checked_sub(pad).filter(|end| *end > 0);
-                &body[1..end.ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?]
-            }
-        };
+        let bytes =
+            frame.content().map_err(|_| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?;
         let Some(index) = self.stream_index(stream) else { return Ok(None) }; // The data was in flight when the stream closed.
         let state = &mut self.streams[index];
-        if std::mem::replace(&mut state.is_half_closed, end) {
+        if std::mem::replace(&mut state.is_half_closed, end_stream) {
             return Err(connection_error(error::STREAM_CLOSED, "DATA after the end of a stream"));
         }
         state.pending_credit += length;
-        if state.pending_credit > WINDOW_UPDATE_BYTES && !end {
+        if state.pending_credit > WINDOW_UPDATE_BYTES && !end_stream {
             put_window_update(out, stream, std::mem::take(&mut state.pending_credit) as u32);
         }
-        Ok(Some(Event::Data { stream, bytes, end_stream: end }))
+        Ok(Some(Event::Data { stream, bytes, end_stream }))
     }
 
     fn on_settings(&mut self, body: &[u8]) -> Result<(), ConnectionError> {
@@ -363,8 +357,8 @@ impl<C> Server<C> {
         Ok(())
     }
 
-    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `window_delta_max` cannot
-    /// rule that out.
+    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `window_delta_max` shows
+    /// that an overflow is possible.
     fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
@@ -574,7 +568,8 @@ impl<C> Server<C> {
             return;
         }
         self.meter.invalidate(state);
-        (state.output, state.sent_bytes) = (Vec::new(), 0);
+        state.output = Vec::new();
+        state.sent_bytes = 0;
         self.blocked_streams -= 1;
         if let Some(trailers) = state.trailers.take() {
             self.end_stream(index, &trailers, out);

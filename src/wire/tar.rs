@@ -18,18 +18,17 @@ pub fn put_header(out: &mut Vec<u8>, name: &str, size: u64) {
     let mut header = [0; BLOCK_BYTES];
     let mut put = |offset: usize, text: &[u8]| header[offset..offset + text.len()].copy_from_slice(text);
     put(0, name.as_bytes());
-    // Mode, owner and group.
-    [(100, b"0000600\0"), (108, b"0000000\0"), (116, b"0000000\0")]
-        .iter()
-        .for_each(|(offset, text)| put(*offset, *text));
-    match size < 1 << 33 {
-        true => put(124, format!("{size:011o}\0").as_bytes()),
-        false => {
-            put(124, &[0x80]);
-            put(128, &size.to_be_bytes());
-        }
+    put(100, b"0000600\0"); // The mode.
+    put(108, b"0000000\0"); // The owner.
+    put(116, b"0000000\0"); // The group.
+    if size < 1 << 33 {
+        put(124, format!("{size:011o}\0").as_bytes());
+    } else {
+        // The size does not fit into 11 octal digits, so use GNU tar's binary form.
+        put(124, &[0x80]);
+        put(128, &size.to_be_bytes());
     }
-    put(136, b"00000000000\0        0");
+    put(136, b"00000000000\0        0"); // The modification time, a blank checksum and the file type.
     put(257, b"ustar\x0000");
     let checksum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     header[148..156].copy_from_slice(format!("{checksum:06o}\0 ").as_bytes());

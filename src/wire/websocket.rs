@@ -78,14 +78,14 @@ impl MessageReader {
         let Some((&[first, second], rest)) = input.split_first_chunk::<2>() else {
             return Ok(Some(ReadResult::Incomplete(2)));
         };
-        let (opcode, fin, length) = (first & 0xf, first & FIN != 0, usize::from(second & !MASKED));
+        let (opcode, is_final, length) = (first & 0xf, first & FIN != 0, usize::from(second & !MASKED));
         if first & 0x70 != 0 {
             return protocol_error("reserved bits are set");
         }
         if second & MASKED == 0 {
             return protocol_error("client frames must be masked");
         }
-        if opcode >= op::CLOSE && (!fin || length > CONTROL_MAX) {
+        if opcode >= op::CLOSE && (!is_final || length > CONTROL_MAX) {
             return protocol_error("a control frame is fragmented or exceeds 125 bytes");
         }
         let extended_len = if length == 126 { 2 } else { 8 * usize::from(length == 127) };
@@ -122,7 +122,7 @@ impl MessageReader {
             }
             _ => return protocol_error("unexpected opcode"),
         }
-        Ok(if fin { self.message.take().map(ReadResult::Message) } else { None })
+        Ok(if is_final { self.message.take().map(ReadResult::Message) } else { None })
     }
 }
 
@@ -203,17 +203,17 @@ mod tests {
 
     #[test]
     fn invalid_client_frames_close_the_connection() {
-        let mut unmasked = frame(0x81, b"x");
-        unmasked[1] &= !MASKED;
-        let oversized = [&[0x81, 0xff][..], &[0xff; 8]].concat();
+        let mut unmasked_frame = frame(0x81, b"x");
+        unmasked_frame[1] &= !MASKED;
+        let oversized_frame = [&[0x81, 0xff][..], &[0xff; 8]].concat();
         for (bytes, code) in [
-            (unmasked, close_code::PROTOCOL),
+            (unmasked_frame, close_code::PROTOCOL),
             (frame(0xc1, b"x"), close_code::PROTOCOL),
             (frame(0x80, b"x"), close_code::PROTOCOL),
             (frame(0x09, b"x"), close_code::PROTOCOL),
             (frame(0x83, b"x"), close_code::PROTOCOL),
             ([frame(1, b"x"), frame(1, b"x")].concat(), close_code::PROTOCOL),
-            (oversized, close_code::TOO_BIG),
+            (oversized_frame, close_code::TOO_BIG),
             ([frame(1, &[0; 40_000]), frame(0, &[0; 40_000])].concat(), close_code::TOO_BIG),
         ] {
             let mut out = Vec::new();

@@ -11,10 +11,10 @@ pub struct Alarms(Mutex<(Vec<Alarm>, (u64, u64))>);
 
 impl Alarms {
     pub fn observe(&self, kv: &Kv) {
-        if let Ok(mut cached) = self.0.try_lock()
-            && cached.0 != *kv.alarms()
+        if let Ok(mut cache) = self.0.try_lock()
+            && cache.0 != *kv.alarms()
         {
-            *cached = (kv.alarms().clone(), kv.quota_usage());
+            *cache = (kv.alarms().clone(), kv.quota_usage());
         }
     }
 

@@ -20,38 +20,33 @@ fn truncate(text: &str) -> &str {
 
 pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let target = target.to_ascii_lowercase();
-    let (mut rows, mut last, mut has_more) = (Vec::new(), after.clone(), false);
+    let (mut rows, mut last_key, mut has_more) = (Vec::new(), after.clone(), false);
     loop {
         // An instance's key starts with its service's name and a zero byte, so `\x01` skips to the next service.
-        let start_key = if last.is_empty() { target.clone() } else { [&last[..], b"\x01"].concat() };
-        let Some((row_key, _)) = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key)).next() else {
-            break;
-        };
+        let start_key = if last_key.is_empty() { target.clone() } else { [&last_key[..], b"\x01"].concat() };
+        let mut records = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key));
+        let Some((row_key, _)) = records.next() else { break };
         let row_key = row_key.to_vec();
         let name = row_key.split(|byte| *byte == 0).next().unwrap_or_default().to_vec();
-        if !name.starts_with(&target) {
-            break;
-        }
-        has_more = rows.len() == ROWS_MAX;
-        if has_more {
+        has_more = name.starts_with(&target) && rows.len() == ROWS_MAX;
+        if has_more || !name.starts_with(&target) {
             break;
         }
         rows.extend(std::str::from_utf8(&name).ok().and_then(|name| service_row(catalog, name)));
-        last = name;
+        last_key = name;
     }
-    page_json(rows, &last, has_more)
+    page_json(rows, &last_key, has_more)
 }
 
 fn service_row(catalog: &State, name: &str) -> Option<Value> {
-    let (mut instances, mut failing, mut display_name) = (0, 0, None);
+    let (mut instances, mut failing_count, mut display_name) = (0, 0, None);
     for (node, service) in catalog.instances(name).take(INSTANCES_COUNTED_MAX) {
         display_name.get_or_insert(service.name);
         instances += 1;
-        failing += usize::from(checks(catalog, &node, &service).any(|check| check.status != PASSING));
+        failing_count += usize::from(checks(catalog, &node, &service).any(|check| check.status != PASSING));
     }
-    Some(
-        json!({ "name": display_name?, "instances": instances, "failing": failing, "more": instances == INSTANCES_COUNTED_MAX }),
-    )
+    let has_more = instances == INSTANCES_COUNTED_MAX;
+    Some(json!({ "name": display_name?, "instances": instances, "failing": failing_count, "more": has_more }))
 }
 
 /// The checks of a service instance and of its node.
@@ -63,14 +58,14 @@ pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -
     let name = std::str::from_utf8(target).ok()?;
     let start = key(&[name, ""]);
     let start_key = if after.is_empty() { Bound::Included(&start[..]) } else { Bound::Excluded(&after[..]) };
-    let (mut rows, mut last, mut has_more) = (Vec::new(), Vec::new(), false);
+    let (mut rows, mut last_key, mut has_more) = (Vec::new(), Vec::new(), false);
     for (row_key, _) in catalog.table(TableId::Instances).ascend(start_key) {
         has_more = row_key.starts_with(&start) && rows.len() == ROWS_MAX;
         if has_more || !row_key.starts_with(&start) {
             break;
         }
-        last = row_key.to_vec();
-        rows.extend(catalog.instance(&last).map(|(node, service)| {
+        last_key = row_key.to_vec();
+        rows.extend(catalog.instance(&last_key).map(|(node, service)| {
             let check =
                 |check: Check<'_>| json!({ "id": truncate(check.id), "status": truncate(check.status), "output": truncate(check.output) });
             json!({
@@ -84,18 +79,18 @@ pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -
             })
         }));
     }
-    Some(page_json(rows, &last, has_more))
+    Some(page_json(rows, &last_key, has_more))
 }
 
 pub fn entries(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let start_key = if after.is_empty() { target.clone() } else { [after, &b"\0"[..]].concat() };
-    let mut iter = catalog.entries(target, &start_key);
-    let (mut rows, mut last) = (Vec::new(), Vec::new());
-    for (key, entry) in iter.by_ref().take(ROWS_MAX) {
+    let mut entries = catalog.entries(target, &start_key);
+    let (mut rows, mut last_key) = (Vec::new(), Vec::new());
+    for (key, entry) in entries.by_ref().take(ROWS_MAX) {
         rows.push(entry_row(&key, &entry));
-        last = key;
+        last_key = key;
     }
-    page_json(rows, &last, iter.next().is_some())
+    page_json(rows, &last_key, entries.next().is_some())
 }
 
 pub fn entry(catalog: &State, query: &PageQuery) -> Option<Value> {

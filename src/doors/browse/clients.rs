@@ -15,7 +15,7 @@ use super::{PageQuery, ROWS_MAX, StateView, TopN, to_latin1};
 /// The maximum number of leases and keys, in total, that one page may scan.
 const VISITS_MAX: usize = 100_000;
 
-/// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions without any fill the rest of the page.
+/// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions that have none fill the rest of the page.
 pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Value {
     let (total, ids) = tree.sessions();
     let mut top = scan.sessions.clone();
@@ -44,10 +44,7 @@ pub fn leases(keys: &kv::ReadView) -> Value {
             break;
         }
     }
-    let row = |(count, (lease, ttl_s)): (u64, (u64, u64))| {
-        let id = format!("{lease:x}");
-        json!({ "id": id, "keys": count, "ttl_s": ttl_s })
-    };
+    let row = |(count, (lease, ttl_s))| json!({ "id": format!("{lease:x}"), "keys": count, "ttl_s": ttl_s });
     json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>(), "all": keys.lease_count() })
 }
 
@@ -100,8 +97,8 @@ fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
 pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key_lock: bool) -> Value {
     let (mut queue, mut remaining) = (Vec::new(), VISITS_MAX);
     if is_key_lock {
-        let (prefix, params) =
-            ([target, &b"/"[..]].concat(), RangeParams { revision: view.keys.revision(), ..RangeParams::default() });
+        let prefix = [target, &b"/"[..]].concat();
+        let params = RangeParams { revision: view.keys.revision(), ..RangeParams::default() };
         let mut resume_key = Some(prefix.clone());
         while let Some(start_key) = resume_key.filter(|key| remaining > 0 && key.starts_with(&prefix)) {
             resume_key = view.keys.scan((&start_key, b"\0"), &params, &mut remaining, |record, _| {

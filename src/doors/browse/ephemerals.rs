@@ -29,7 +29,8 @@ pub fn add_contender(queues: &mut LockQueues, name: &[u8], sequence: u64, owner:
     if let Some(queue) = queues.get_mut(name) {
         queue.contenders += 1;
         if sequence < queue.min_sequence {
-            (queue.min_sequence, queue.holder) = (sequence, owner);
+            queue.min_sequence = sequence;
+            queue.holder = owner;
         }
     } else if queues.len() < QUEUES_MAX {
         queues.insert(name.to_vec(), LockQueue { contenders: 1, min_sequence: sequence, holder: owner });
@@ -38,13 +39,13 @@ pub fn add_contender(queues: &mut LockQueues, name: &[u8], sequence: u64, owner:
 
 #[derive(Debug, Default)]
 pub struct EphemeralScan {
-    /// Sessions by how many ephemerals they have.
+    /// The sessions with the most ephemeral znodes.
     pub sessions: TopN<u64>,
     pub queues: LockQueues,
     /// The scan's position, as session and path. `count` is that session's number of znodes so far.
     position: (u64, Vec<u8>),
     count: u64,
-    scanned: usize,
+    scan_count: usize,
 }
 
 #[derive(Debug, Default)]
@@ -98,8 +99,8 @@ impl EphemeralScan {
             last = Some(path);
             remaining -= 1;
         }
-        self.scanned += ZNODES_PER_TURN - remaining;
-        if remaining > 0 || self.scanned >= ZNODES_MAX {
+        self.scan_count += ZNODES_PER_TURN - remaining;
+        if remaining > 0 || self.scan_count >= ZNODES_MAX {
             self.finish_session(current_session);
             return true;
         }

@@ -17,16 +17,16 @@ const METADATA_NAMESPACE: u64 = 3;
 
 /// The type and name of the object in `value`. Returns `None` for other values, including objects stored as JSON.
 pub fn describe_object(value: &[u8]) -> Option<Value> {
-    let unknown = value.strip_prefix(MAGIC)?;
+    let envelope = value.strip_prefix(MAGIC)?;
     let text = |message: &[u8], field: u64| {
         let bytes = Some(bytes_field(message, field)).filter(|bytes| bytes.len() <= NAME_MAX)?;
         String::from_utf8(bytes.to_vec()).ok()
     };
-    let (meta, metadata) =
-        (bytes_field(unknown, UNKNOWN_TYPE_META), bytes_field(bytes_field(unknown, UNKNOWN_RAW), OBJECT_METADATA));
-    let kind = text(meta, TYPE_KIND).filter(|kind| !kind.is_empty())?;
+    let type_meta = bytes_field(envelope, UNKNOWN_TYPE_META);
+    let metadata = bytes_field(bytes_field(envelope, UNKNOWN_RAW), OBJECT_METADATA);
+    let kind = text(type_meta, TYPE_KIND).filter(|kind| !kind.is_empty())?;
     Some(json!({
-        "version": text(meta, TYPE_API_VERSION)?,
+        "version": text(type_meta, TYPE_API_VERSION)?,
         "kind": kind,
         "name": text(metadata, METADATA_NAME)?,
         "namespace": text(metadata, METADATA_NAMESPACE)?,
@@ -48,9 +48,9 @@ mod tests {
         // Truncated or corrupted input must not cause a panic.
         (0..value.len()).for_each(|end| drop(describe_object(&value[..end])));
         for index in 0..value.len() {
-            let mut corrupted = value.clone();
-            corrupted[index] ^= 0x7f;
-            describe_object(&corrupted);
+            let mut corrupted_value = value.clone();
+            corrupted_value[index] ^= 0x7f;
+            describe_object(&corrupted_value);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Sessions and leases that an operator can close. Closing uses the same log command that their client would send.
 
-use quorate_realms::catalog::ops::Op as Entry;
+use quorate_realms::catalog::ops::Op as CatalogOp;
 use quorate_realms::catalog::permissions::Caller;
 use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::{self, format_uuid};
@@ -34,21 +34,19 @@ impl SessionRef {
 
     /// The command that ends this session or lease, and its payload.
     pub fn close_command(&self) -> (WriteHeader, Vec<u8>) {
-        let write = |realm, kind| WriteHeader { realm, kind, feature: 0, principal: 0, session: 0, request: 0 };
         match *self {
-            SessionRef::ZkSession(id) => {
-                (WriteHeader { session: id, ..write(RealmId::Tree, tree::ops::kind::CLOSE_SESSION) }, Vec::new())
+            SessionRef::ZkSession(session) => {
+                (WriteHeader { session, ..WriteHeader::new(RealmId::Tree, tree::ops::kind::CLOSE_SESSION) }, Vec::new())
             }
             SessionRef::Lease(lease) => {
-                let write = WriteHeader { principal: ops::INTERNAL_USER, ..write(RealmId::Kv, ops::WRITE) };
-                (write, Op::Revoke { lease }.encode())
+                let header = WriteHeader { principal: ops::INTERNAL_USER, ..WriteHeader::new(RealmId::Kv, ops::WRITE) };
+                (header, Op::Revoke { lease }.encode())
             }
             SessionRef::ConsulSession(id) => {
                 let mut payload = vec![0];
                 Caller::write(None, &mut payload);
-                Entry::DestroySession(id).write(&mut payload);
-                let write = write(RealmId::Catalog, catalog::ops::WRITE);
-                (write, payload)
+                CatalogOp::DestroySession(id).write(&mut payload);
+                (WriteHeader::new(RealmId::Catalog, catalog::ops::WRITE), payload)
             }
         }
     }

@@ -1,6 +1,6 @@
 use quorate_base::Nanos;
 use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::ops::{Op as Entry, Verb, WRITE};
+use quorate_realms::catalog::ops::{Op as CatalogOp, Verb, WRITE};
 use quorate_realms::catalog::permissions::Caller;
 use quorate_realms::catalog::records;
 use quorate_realms::kv::ops::{self, AuthOp, Op, Put};
@@ -13,8 +13,25 @@ use quorate_state::{Command, Envelope, RealmId};
 use super::*;
 use crate::ClusterView;
 
-fn apply(machine: &mut Machine, realm: RealmId, kind: u8, payload: &[u8]) {
-    apply_as(machine, realm, kind, 0, payload);
+/// A machine at the oldest feature level that this release supports.
+fn new_machine() -> Machine {
+    let mut machine = Machine::new();
+    apply_as(&mut machine, RealmId::Core, core::RAISE_LEVEL, 0, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
+    machine
+}
+
+fn apply_kv(machine: &mut Machine, op: Op) {
+    apply_as(machine, RealmId::Kv, ops::WRITE, 0, &op.encode());
+}
+
+/// Applies one catalog command, which registers the node `n1` and then runs the operations that `write` appends.
+fn apply_catalog(machine: &mut Machine, write: impl FnOnce(&mut Vec<u8>)) {
+    let mut payload = vec![0];
+    Caller::write(None, &mut payload);
+    let node = records::Node { name: "n1", address: "10.0.0.1", ..Default::default() };
+    CatalogOp::Node(Verb::Set, node).write(&mut payload);
+    write(&mut payload);
+    apply_as(machine, RealmId::Catalog, WRITE, 0, &payload);
 }
 
 /// Applies a command on behalf of a session and returns the reply.
@@ -25,15 +42,19 @@ fn apply_as(machine: &mut Machine, realm: RealmId, kind: u8, session: u64, paylo
     effects.reply
 }
 
-/// Builds a page from the machine's current state.
-fn render_page(browser: &Browser, machine: &Machine, page: &str, query: &str) -> Value {
+/// Requests the view for a page, and runs the browser until the view is ready.
+fn take_view(browser: &Browser, machine: &Machine, page: &str) -> StateView {
     let mut request_id = browser.request_view(page);
     loop {
         observe(browser, machine);
         if let Some(view) = browser.take_view(page, &mut request_id) {
-            return view.render(page, query).unwrap_or_default();
+            return view;
         }
     }
+}
+
+fn render_page(browser: &Browser, machine: &Machine, page: &str, query: &str) -> Value {
+    take_view(browser, machine, page).render(page, query).unwrap_or_default()
 }
 
 fn observe(browser: &Browser, machine: &Machine) {
@@ -56,30 +77,25 @@ fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<
 
 #[test]
 fn pagination_visits_every_item_once() {
-    let mut machine = Machine::new();
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
+    let mut machine = new_machine();
     for index in 0..2 * ROWS_MAX + 50 {
         let key = if index == 7 { b"k/\xff\0".to_vec() } else { format!("k/{index:04}").into_bytes() };
-        let put = Put { key, value: index.to_string().into(), ..Put::default() };
-        apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Put(put).encode());
+        apply_kv(&mut machine, Op::Put(Put { key, value: index.to_string().into(), ..Put::default() }));
     }
-    let mut payload = vec![0];
-    Caller::write(None, &mut payload);
-    let node = records::Node { name: "n1", address: "10.0.0.1", ..Default::default() };
-    Entry::Node(Verb::Set, node).write(&mut payload);
-    for index in 0..ROWS_MAX + 10 {
-        let (id, name, key) = (format!("{index:04}"), format!("Web-{:03}", index / 2), format!("a/{index:04}"));
-        let service = records::Service { id: &id, name: &name, tags: "[]", ..Default::default() };
-        Entry::Service(Verb::Set, "n1", service).write(&mut payload);
-        Entry::Key(Verb::Set, key.as_bytes(), Default::default()).write(&mut payload);
-    }
-    apply(&mut machine, RealmId::Catalog, WRITE, &payload);
+    apply_catalog(&mut machine, |payload| {
+        for index in 0..ROWS_MAX + 10 {
+            let (id, name, key) = (format!("{index:04}"), format!("Web-{:03}", index / 2), format!("a/{index:04}"));
+            let service = records::Service { id: &id, name: &name, tags: "[]", ..Default::default() };
+            CatalogOp::Service(Verb::Set, "n1", service).write(payload);
+            CatalogOp::Key(Verb::Set, key.as_bytes(), Default::default()).write(payload);
+        }
+    });
     let browser = Browser::default();
     let mut request_id = browser.request_view("");
-    assert!(browser.take_view("", &mut request_id).is_none(), "the picture has not been made");
+    assert!(browser.take_view("", &mut request_id).is_none(), "no view has been captured yet");
     observe(&browser, &machine);
     let view = browser.take_view("", &mut request_id).unwrap();
-    assert!(browser.take_view("", &mut request_id).is_none(), "the second needs its own");
+    assert!(browser.take_view("", &mut request_id).is_none(), "a second caller needs a new view");
     observe(&browser, &machine);
     assert!(browser.take_view("", &mut request_id).is_some());
 
@@ -108,7 +124,7 @@ fn create(machine: &mut Machine, session: u64, path: &str, flags: i32) {
     payload.extend_from_slice(acl::OPEN);
     payload.put_i32(flags);
     let reply = apply_as(machine, RealmId::Tree, op::CREATE as u8, session, &payload);
-    assert_eq!(reply[8..12], [0; 4], "{path} is not made");
+    assert_eq!(reply[8..12], [0; 4], "cannot create {path}");
 }
 
 const EPHEMERAL: i32 = 1;
@@ -121,9 +137,8 @@ fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
 }
 
 #[test]
-fn the_largest_holders_are_listed_first_and_can_be_ended() {
-    let (mut machine, browser) = (Machine::new(), Browser::default());
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
+fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
+    let (mut machine, browser) = (new_machine(), Browser::default());
     let mut open = || {
         let timeout = 9_000i32.to_be_bytes();
         let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
@@ -136,18 +151,13 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
     // Create more znodes than one turn can scan, so that the scan must resume.
     (0..2_500).for_each(|index| create(&mut machine, second, &format!("/own-{index}"), EPHEMERAL));
     for lease in [0x1f, 0x2f] {
-        let grant = ops::Grant { lease, ttl_s: 60 };
-        apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Grant(grant).encode());
+        apply_kv(&mut machine, Op::Grant(ops::Grant { lease, ttl_s: 60 }));
     }
     for (key, lease) in [("jobs/1f", 0x1f), ("jobs/2f", 0x2f), ("other", 0x2f)] {
-        let put = Put { key: key.into(), lease, ..Put::default() };
-        apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Put(put).encode());
+        apply_kv(&mut machine, Op::Put(Put { key: key.into(), lease, ..Put::default() }));
     }
-    let mut payload = vec![0];
-    Caller::write(None, &mut payload);
-    Entry::Node(Verb::Set, records::Node { name: "n1", address: "10.0.0.1", ..Default::default() }).write(&mut payload);
-    Entry::CreateSession([7; 16], records::Session { node: "n1", ..Default::default() }).write(&mut payload);
-    apply(&mut machine, RealmId::Catalog, WRITE, &payload);
+    let session = records::Session { node: "n1", ..Default::default() };
+    apply_catalog(&mut machine, |payload| CatalogOp::CreateSession([7; 16], session).write(payload));
 
     let hex = |id: u64| format!("{id:x}");
     let page = render_page(&browser, &machine, "sessions", "");
@@ -167,14 +177,11 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
     for session_ref in
         [SessionRef::parse_session(&hex(first)), SessionRef::parse_lease("1f"), SessionRef::parse_session(uuid)]
     {
-        let (session_ref, mut request_id) = (session_ref.unwrap(), browser.request_view(""));
-        observe(&browser, &machine);
-        assert!(browser.take_view("", &mut request_id).unwrap().contains(&session_ref), "{session_ref}");
-        let (write, payload) = session_ref.close_command();
-        apply_as(&mut machine, write.realm, write.kind, write.session, &payload);
-        request_id = browser.request_view("");
-        observe(&browser, &machine);
-        assert!(!browser.take_view("", &mut request_id).unwrap().contains(&session_ref), "{session_ref}");
+        let session_ref = session_ref.unwrap();
+        assert!(take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
+        let (header, payload) = session_ref.close_command();
+        apply_as(&mut machine, header.realm, header.kind, header.session, &payload);
+        assert!(!take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
     }
     let page = render_page(&browser, &machine, "locks", "");
     assert_eq!(rows(&page, ["name", "holder"]), [["/jobs", &hex(second)], ["jobs", "2f"]]);
@@ -183,13 +190,10 @@ fn the_largest_holders_are_listed_first_and_can_be_ended() {
 #[test]
 fn the_readable_history_of_a_key_is_paginated() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
-    let mut put = |value: usize| {
-        let put = Put { key: b"k".to_vec(), value: value.to_string().into(), ..Put::default() };
-        apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Put(put).encode());
-    };
-    (0..ROWS_MAX + 20).for_each(&mut put);
-    let delete = ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() };
-    apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Delete(delete).encode());
+    for value in (0..ROWS_MAX + 20).map(|index| index.to_string().into()) {
+        apply_kv(&mut machine, Op::Put(Put { key: b"k".to_vec(), value, ..Put::default() }));
+    }
+    apply_kv(&mut machine, Op::Delete(ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() }));
     let page = render_page(&browser, &machine, "history", "at=k");
     // The first write has revision 2, so the deletion after `ROWS_MAX + 20` puts has this revision.
     let newest = ROWS_MAX + 22;
@@ -202,9 +206,9 @@ fn the_readable_history_of_a_key_is_paginated() {
     assert_eq!((versions.len(), &versions[20][0][..], &rest["next"]), (21, "2", &Value::Null));
     let old = render_page(&browser, &machine, "key", "at=k&revision=9");
     assert_eq!((old["value"]["bytes"].as_str(), old["modified"].as_u64()), (Some("7"), Some(9)));
-    assert_eq!(render_page(&browser, &machine, "key", "at=k"), Value::Null, "it is deleted");
+    assert_eq!(render_page(&browser, &machine, "key", "at=k"), Value::Null, "the key is deleted");
 
-    apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Compact { revision: 100 }.encode());
+    apply_kv(&mut machine, Op::Compact { revision: 100 });
     let history = render_page(&browser, &machine, "history", "at=k");
     let versions = rows(&history, ["revision"]);
     assert_eq!(versions.last().unwrap()[0], "100", "earlier revisions are compacted");
@@ -214,41 +218,35 @@ fn the_readable_history_of_a_key_is_paginated() {
 /// A password hash or a token's secret lets its reader act as the owner, and no page needs them.
 #[test]
 fn passwords_and_tokens_are_never_shown() {
-    let (mut machine, browser) = (Machine::new(), Browser::default());
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
-    let mut payload = vec![0];
-    Caller::write(None, &mut payload);
-    let token = records::Grant { name: "OF-A-TOKEN", ..Default::default() };
-    Entry::Grant(Verb::Cas, AclKind::Token, [7; 16], token).write(&mut payload);
-    apply(&mut machine, RealmId::Catalog, WRITE, &payload);
+    let (mut machine, browser) = (new_machine(), Browser::default());
+    let token = records::Grant { name: "SECRET-TOKEN", ..Default::default() };
+    apply_catalog(&mut machine, |payload| CatalogOp::Grant(Verb::Cas, AclKind::Token, [7; 16], token).write(payload));
     let root = || b"root".to_vec();
     for op in [
-        AuthOp::UserAdd { name: root(), hash: b"OF-A-PASSWORD".to_vec() },
+        AuthOp::UserAdd { name: root(), hash: b"SECRET-PASSWORD".to_vec() },
         AuthOp::RoleAdd { name: root() },
         AuthOp::UserGrant { name: root(), role: root() },
-        AuthOp::Enable { secret: *b"OF-ALL-TOKENS-OF-ETCD'S-CLIENTS!" },
+        AuthOp::Enable { secret: *b"SECRET-KEY-THAT-SIGNS-ALL-TOKENS" },
     ] {
-        apply(&mut machine, RealmId::Kv, ops::AUTH, &op.encode());
+        apply_as(&mut machine, RealmId::Kv, ops::AUTH, 0, &op.encode());
     }
     for page in ["znode", "znodes", "keys", "sessions", "leases", "locks", "services", "entries"] {
         let text = render_page(&browser, &machine, page, "").to_string();
-        assert!(!text.contains("OF-A"), "{page}: {text}");
+        assert!(!text.contains("SECRET"), "{page}: {text}");
     }
 }
 
 #[test]
 fn a_page_shortens_the_checks_of_an_instance() {
-    let (mut machine, mut payload, output) = (Machine::new(), vec![0], "x".repeat(1000));
-    apply(&mut machine, RealmId::Core, core::RAISE_LEVEL, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
-    Caller::write(None, &mut payload);
-    Entry::Node(Verb::Set, records::Node { name: "n", address: "10.0.0.1", ..Default::default() }).write(&mut payload);
-    let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };
-    Entry::Service(Verb::Set, "n", service).write(&mut payload);
-    for id in (0..50).map(|index| index.to_string()) {
-        let check = records::Check { id: &id, status: "passing", output: &output, ..Default::default() };
-        Entry::Check(Verb::Set, "n", check).write(&mut payload);
-    }
-    apply(&mut machine, RealmId::Catalog, WRITE, &payload);
+    let (mut machine, output) = (new_machine(), "x".repeat(1000));
+    apply_catalog(&mut machine, |payload| {
+        let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };
+        CatalogOp::Service(Verb::Set, "n1", service).write(payload);
+        for id in (0..50).map(|index| index.to_string()) {
+            let check = records::Check { id: &id, status: "passing", output: &output, ..Default::default() };
+            CatalogOp::Check(Verb::Set, "n1", check).write(payload);
+        }
+    });
     let page = render_page(&Browser::default(), &machine, "service", "at=web");
     let checks = page["rows"][0]["checks"].as_array().unwrap();
     assert_eq!((checks.len(), checks[0]["output"].as_str()), (32, Some(&output[..256])));

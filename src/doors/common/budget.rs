@@ -47,11 +47,11 @@ impl Charge {
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
         let (Budget { limit, used }, extra_bytes) = (&self.budget, bytes.saturating_sub(self.bytes));
-        let add = |used: usize| {
+        let try_add = |used: usize| {
             let reserve = if bytes > SMALL_CHARGE_MAX && used > self.bytes { limit / 8 } else { 0 };
             Some(used + extra_bytes).filter(|sum| *sum <= limit - reserve)
         };
-        let fits = extra_bytes == 0 || used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        let fits = extra_bytes == 0 || used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
         if fits {
             self.bytes += extra_bytes;
         }

@@ -39,18 +39,28 @@ impl LiveStatus {
         self.auth_revision.set(u64::MAX);
     }
 
-    /// Publishes which access control is in use. It writes only changes, because the doors read these values for every request.
+    /// Publishes which access control is in use. Only changed values are written, because the doors read them for every
+    /// request.
     pub fn publish_access_control(&self, machine: &Machine) {
         let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
-        for (shared, value) in [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())] {
-            if shared.read() != value {
-                shared.set(value);
+        for (counter, value) in [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())] {
+            if counter.read() != value {
+                counter.set(value);
             }
         }
     }
 }
 
 impl ClusterView {
+    pub fn is_leader(&self) -> bool {
+        self.leader == Some(self.node_id)
+    }
+
+    /// This node's entry in `members`, if it is a member.
+    pub fn local_member(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == self.node_id)
+    }
+
     /// Whether the `kv` realm requires a user, as far as this node has applied the log.
     pub fn is_auth_enabled(&self) -> bool {
         self.live.auth_revision.read() != 0
@@ -58,6 +68,6 @@ impl ClusterView {
 
     /// The time since the last contact with a leader, which indicates how stale this node's state may be.
     pub fn time_since_leader_contact(&self, now: Nanos) -> Nanos {
-        if self.leader == Some(self.node_id) { Nanos(0) } else { now.since(Nanos(self.live.leader_contact_at.read())) }
+        if self.is_leader() { Nanos(0) } else { now.since(Nanos(self.live.leader_contact_at.read())) }
     }
 }

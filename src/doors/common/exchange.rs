@@ -114,23 +114,26 @@ impl MoverChannels {
     pub fn observe(&self, node: &NodeState<'_>) {
         let (kv, cluster_view) = (node.machine.kv(), node.cluster_view);
         let (move_state, mut state) = (kv.move_state(), lock(&self.state));
-        let leader_epoch = (cluster_view.leader == Some(cluster_view.node_id)).then_some(cluster_view.epoch);
+        let leader_epoch = cluster_view.is_leader().then_some(cluster_view.epoch);
         let has_changed = state.move_state.version != move_state.version || state.leader_epoch != leader_epoch;
         let has_advanced = (state.revision, state.compacted) != (kv.revision(), kv.compact_revision());
         if has_changed {
-            (state.move_state, state.comparison, state.leader_epoch) =
-                (move_state.clone(), kv.comparison(), leader_epoch);
+            state.move_state = move_state.clone();
+            state.comparison = kv.comparison();
+            state.leader_epoch = leader_epoch;
         }
-        (state.revision, state.compacted, state.bytes) = (kv.revision(), kv.compact_revision(), kv.quota_usage().0);
-        (state.is_auth_enabled, state.auth_revision) = (kv.is_auth_enabled(), kv.auth_revision());
-        ((state.keys, state.leases), state.is_nearly_full) = (kv.counts(), kv.is_nearly_full());
+        state.revision = kv.revision();
+        state.compacted = kv.compact_revision();
+        state.bytes = kv.quota_usage().0;
+        state.is_auth_enabled = kv.is_auth_enabled();
+        state.auth_revision = kv.auth_revision();
+        (state.keys, state.leases) = kv.counts();
+        state.is_nearly_full = kv.is_nearly_full();
         drop(state);
         self.is_direct.store(move_state.phase == Phase::Following && !kv.is_auth_enabled(), Ordering::Relaxed);
         self.sample_interval.store(move_state.sample_interval, Ordering::Relaxed);
-        if has_changed
-            || has_advanced
-                && (move_state.is_following() || move_state.is_reverse_replicating() && leader_epoch.is_some())
-        {
+        let is_replicating = move_state.is_following() || move_state.is_reverse_replicating() && leader_epoch.is_some();
+        if has_changed || has_advanced && is_replicating {
             (self.wake_mover)();
         }
     }
@@ -180,6 +183,6 @@ impl MoverChannels {
 
 impl std::fmt::Debug for MoverChannels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "an exchange with {} edges", self.edges.len())
+        f.debug_struct("MoverChannels").finish_non_exhaustive()
     }
 }

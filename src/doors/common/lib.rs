@@ -48,9 +48,9 @@ pub use pending::{Consumed, Cx, PendingRequests, ReadItem, RequestLimits, WriteH
 pub use pending::{INTERNAL_SLOT, QueryBatch, Requester};
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos, Verdict};
-use quorate_realms::catalog;
 use quorate_realms::kv::ReadView;
-use quorate_realms::tree;
+use quorate_realms::reply::Reply;
+use quorate_realms::{catalog, tree};
 use quorate_state::RealmId;
 pub use revoked::{RevokedViews, WeakView};
 pub use server::{Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic, Worker};
@@ -80,6 +80,14 @@ pub enum Outcome<'a> {
     Unknown,
 }
 
+impl<'a> Outcome<'a> {
+    /// Decodes the realm's reply. Returns `None` if the outcome is unknown or the reply is malformed.
+    pub fn reply(self) -> Option<Reply<'a>> {
+        let Outcome::Done { mut reply, .. } = self else { return None };
+        Reply::decode(&mut reply)
+    }
+}
+
 /// The result of a read.
 #[derive(Clone, Copy)]
 pub enum ReadResult<'a> {
@@ -88,11 +96,11 @@ pub enum ReadResult<'a> {
     KvView(&'a Arc<ReadView>),
     /// A view of the tree, together with a query that takes more than one turn. The door runs the query on the view.
     TreeView(&'a Arc<tree::ReadView>, &'a [u8]),
-    /// A view of the catalog. This is the result of every catalog query.
+    /// A view of the catalog. Every catalog query has this result.
     CatalogView(&'a Arc<catalog::State>),
     /// The result of a membership change.
     MemberChange(Verdict),
-    /// No quorum confirmed this linearizable read in time. It is safe to retry.
+    /// No quorum confirmed this linearizable read in time. The read is safe to retry.
     Unconfirmed,
 }
 
@@ -156,6 +164,7 @@ pub struct ListenerSpec {
 }
 
 /// The implementation of one wire protocol. Each edge has its own instance.
+#[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait Door {
     /// One connection's state. Keep it small, because a node may have 50,000 idle connections.
     type Session;
@@ -185,7 +194,6 @@ pub trait Door {
         datagrams: &Datagrams,
         sessions: &mut impl SessionAccess<Self::Session>,
     ) {
-        let _ = (listener, datagrams, sessions);
     }
 
     /// Handles the outcome of the write that carried `token`. Not called for closed connections.
@@ -195,15 +203,15 @@ pub trait Door {
     fn on_read_result(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>);
 
     /// Called at the time set by `Cx::set_alarm`.
-    fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>);
+    fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
     /// Called when this node gains or loses contact with a leader that has a quorum. The calls for all sessions are spread over
     /// several turns, but `Cx::is_serving` changes at once. A session must therefore check `Cx::is_serving` before it responds to
     /// a heartbeat.
-    fn on_serving_changed(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>);
+    fn on_serving_changed(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
     /// Called when either side has closed the connection. Release its state, and defer lengthy cleanup to `on_deadline`.
-    fn on_closed(&mut self, session: &mut Self::Session, conn: ConnId);
+    fn on_closed(&mut self, session: &mut Self::Session, conn: ConnId) {}
 
     /// Notifies watchers of the changes made by one command of the batch at `index`. `changes` is in the realm's encoding. Called
     /// for each realm that this door `serves`, in log order, before the command's outcome. Returns false if the turn's budget ran
@@ -214,31 +222,29 @@ pub trait Door {
         realm: RealmId,
         changes: &[u8],
         sessions: &mut impl SessionAccess<Self::Session>,
-    ) -> bool;
+    ) -> bool {
+        true
+    }
 
     /// Called when the leader reports that a session or lease passed to `Cx::keep_alive` has ended or is expiring. The call may
     /// come after the result of a linearizable read that was issued after the keep-alive.
-    fn on_expired(&mut self, realm: RealmId, id: u64, sessions: &mut impl SessionAccess<Self::Session>);
+    fn on_expired(&mut self, realm: RealmId, id: u64, sessions: &mut impl SessionAccess<Self::Session>) {}
 
     /// Called when a snapshot has replaced the state, before any read result or change from the new state. The skipped changes
     /// are never delivered.
-    fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Self::Session>) {
-        let _ = sessions;
-    }
+    fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Self::Session>) {}
 
     /// Whether this door needs `on_changes` and `on_expired` for this realm.
-    fn serves(&self, realm: RealmId) -> bool;
+    fn serves(&self, realm: RealmId) -> bool {
+        false
+    }
 
     /// Lets the door write this node's settings to the log. Called on one edge once the node is serving, and again whenever the
     /// `ClusterView` changes. The outcomes are discarded.
-    fn announce(&mut self, cx: &mut Cx<'_>) {
-        let _ = cx;
-    }
+    fn announce(&mut self, cx: &mut Cx<'_>) {}
 
     /// Called at the start of each turn of the edge.
-    fn on_turn(&mut self, now: Nanos) {
-        let _ = now;
-    }
+    fn on_turn(&mut self, now: Nanos) {}
 
     /// Handles the outcome of a write that the door issued through `SessionAccess::with_door_context`.
     fn on_internal_outcome(
@@ -247,7 +253,6 @@ pub trait Door {
         outcome: Outcome<'_>,
         sessions: &mut impl SessionAccess<Self::Session>,
     ) {
-        let _ = (token, outcome, sessions);
     }
 
     /// Handles the result of a read that the door issued through `SessionAccess::with_door_context`.
@@ -257,7 +262,6 @@ pub trait Door {
         result: ReadResult<'_>,
         sessions: &mut impl SessionAccess<Self::Session>,
     ) {
-        let _ = (token, result, sessions);
     }
 
     /// The memory that the session and the door's tables hold for this connection, excluding the edge's own buffers. The edge
@@ -266,13 +270,11 @@ pub trait Door {
 
     /// Whether the session holds one of these read views. A door whose sessions keep read views must implement this.
     fn holds_revoked_view(&self, session: &mut Self::Session, revoked: &RevokedViews) -> bool {
-        let _ = (session, revoked);
         false
     }
 
     /// Describes a connection for the admin pages.
     fn client_info(&self, session: &Self::Session, conn: ConnId) -> ClientInfo {
-        let _ = (session, conn);
         ClientInfo::default()
     }
 
@@ -287,9 +289,7 @@ pub trait Door {
     }
 
     /// Does a bounded amount of the door's own work. If work remains, `deadline` must stay in the past.
-    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Self::Session>) {
-        let _ = (now, sessions);
-    }
+    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Self::Session>) {}
 }
 
 /// Implemented by the session type of each door.

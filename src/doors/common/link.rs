@@ -17,7 +17,7 @@ pub struct Link {
     /// The last chunk, to which responses are appended. It owns memory only while it holds output.
     out: Vec<u8>,
     /// The earlier chunks. Most connections never have any.
-    queued: Option<Box<ChunkQueue>>,
+    queue: Option<Box<ChunkQueue>>,
     /// If set, the connection is closed for this reason after its output is sent.
     pub close_reason: Option<&'static str>,
     /// When `on_alarm` is due.
@@ -26,7 +26,7 @@ pub struct Link {
     pub awaits_drain: bool,
     /// The alarm also fires as soon as the edge admits requests again.
     pub awaits_permit: bool,
-    /// The client has shown valid credentials.
+    /// The client has presented valid credentials.
     pub is_authenticated: bool,
     pub read_window: ReadWindow,
 }
@@ -42,7 +42,7 @@ impl Default for Link {
     fn default() -> Link {
         Link {
             out: Vec::new(),
-            queued: None,
+            queue: None,
             close_reason: None,
             alarm: Nanos::MAX,
             awaits_drain: false,
@@ -56,21 +56,21 @@ impl Default for Link {
 impl Link {
     /// The number of buffered bytes.
     pub fn unsent_bytes(&self) -> usize {
-        self.out.len() + self.queued.as_ref().map_or(0, |queued| queued.bytes)
+        self.out.len() + self.queue.as_ref().map_or(0, |queue| queue.bytes)
     }
 
     /// The memory allocated for buffered output, in bytes.
     pub fn capacity(&self) -> usize {
-        self.out.capacity() + self.queued.as_ref().map_or(0, |queued| queued.capacity)
+        self.out.capacity() + self.queue.as_ref().map_or(0, |queue| queue.capacity)
     }
 
     /// The buffer for the next response. `new_buffer` supplies an empty buffer if one is needed.
     pub fn out(&mut self, new_buffer: impl FnOnce() -> Vec<u8>) -> &mut Vec<u8> {
         if self.out.len() >= CHUNK_BYTES {
-            let queued = self.queued.get_or_insert_default();
-            queued.bytes += self.out.len();
-            queued.capacity += self.out.capacity();
-            queued.chunks.push_back(std::mem::take(&mut self.out));
+            let queue = self.queue.get_or_insert_default();
+            queue.bytes += self.out.len();
+            queue.capacity += self.out.capacity();
+            queue.chunks.push_back(std::mem::take(&mut self.out));
         }
         if self.out.capacity() == 0 {
             self.out = new_buffer();
@@ -80,26 +80,26 @@ impl Link {
 
     /// Takes the oldest chunk for sending.
     pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
-        let Some(queued) = &mut self.queued else {
+        let Some(queue) = &mut self.queue else {
             return (!self.out.is_empty()).then(|| std::mem::take(&mut self.out));
         };
-        let chunk = queued.chunks.pop_front().expect("there is no row without a piece");
-        queued.bytes -= chunk.len();
-        queued.capacity -= chunk.capacity();
-        if queued.chunks.is_empty() {
-            self.queued = None;
+        let chunk = queue.chunks.pop_front().expect("the queue is dropped when it becomes empty");
+        queue.bytes -= chunk.len();
+        queue.capacity -= chunk.capacity();
+        if queue.chunks.is_empty() {
+            self.queue = None;
         }
         Some(chunk)
     }
 
     /// Discards the unsent output and returns a buffer for reuse.
     pub fn discard_output(&mut self) -> Vec<u8> {
-        self.queued = None;
+        self.queue = None;
         std::mem::take(&mut self.out)
     }
 
     pub fn owns_buffer(&self) -> bool {
-        self.out.capacity() > 0 || self.queued.is_some()
+        self.out.capacity() > 0 || self.queue.is_some()
     }
 }
 
@@ -118,9 +118,8 @@ mod tests {
         }
         let mut out = Vec::new();
         while let Some(chunk) = link.next_chunk() {
-            assert!(
-                !chunk.is_empty() && chunk.len() < CHUNK_BYTES + 1000 && chunk.capacity() <= 2 * (CHUNK_BYTES + 1000)
-            );
+            let size_max = CHUNK_BYTES + 1000;
+            assert!((1..size_max).contains(&chunk.len()) && chunk.capacity() <= 2 * size_max);
             out.extend(chunk);
         }
         assert!(out == expected && link.unsent_bytes() == 0 && !link.owns_buffer());

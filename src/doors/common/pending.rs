@@ -62,6 +62,13 @@ pub struct WriteHeader {
     pub request: u64,
 }
 
+impl WriteHeader {
+    /// The header of a command that needs no feature level, and has neither a principal nor a session.
+    pub const fn new(realm: RealmId, kind: u8) -> WriteHeader {
+        WriteHeader { realm, kind, feature: 0, principal: 0, session: 0, request: 0 }
+    }
+}
+
 /// A pending query. Its tag lets the edge find the requesting connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadItem {
@@ -142,7 +149,7 @@ const SMALL_BUFFER_BYTES: usize = 1 << 10;
 const POOLED_BYTES_MAX: usize = 2 * CHUNK_BYTES;
 
 /// The pending requests of one edge.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PendingRequests {
     origin: Origin,
     pub cluster_view: Arc<ClusterView>,
@@ -158,7 +165,7 @@ pub struct PendingRequests {
     pub local_reads: QueryBatch,
     pub linearizable_reads: QueryBatch,
     read_slots: Vec<ReadSlot>,
-    first_free: u32,
+    first_free_slot: u32,
     read_count: usize,
     read_bytes: usize,
     pub keep_alives: Vec<(u8, u64)>,
@@ -168,7 +175,7 @@ pub struct PendingRequests {
     pub evicted: Vec<(ConnId, &'static str)>,
     /// Connections with a request that timed out, each with the reason.
     pub timed_out: Vec<(ConnId, &'static str)>,
-    /// Connections that have shown their first valid credentials in this turn.
+    /// Connections that have presented their first valid credentials in this turn.
     pub authenticated: Vec<ConnId>,
     pub member_changes: Vec<(u64, MemberChange)>,
     pub work_spent: usize,
@@ -254,7 +261,11 @@ impl<'a> Cx<'a> {
     /// Sends a keep-alive for this session or lease to the leader. The keep-alive may be lost, and the leader responds only to
     /// reject it (see `Door::on_expired`).
     pub fn keep_alive(&mut self, realm: RealmId, id: u64) {
-        self.pending.keep_alive(realm, id);
+        if self.pending.keep_alives.len() < self.pending.limits.keep_alives {
+            self.pending.keep_alives.push((realm as u8, id));
+        } else {
+            self.pending.keep_alives_dropped += 1;
+        }
     }
 
     /// The buffer to which responses are appended.
@@ -276,8 +287,7 @@ impl<'a> Cx<'a> {
     /// Sends a datagram at the end of the turn. `write` must only append to the vector.
     pub fn send_datagram(&mut self, listener: Listener, to: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         let batches = &mut self.pending.datagrams;
-        let existing = batches.iter().position(|(name, _)| *name == listener);
-        let index = existing.unwrap_or_else(|| {
+        let index = batches.iter().position(|(candidate, _)| *candidate == listener).unwrap_or_else(|| {
             batches.push((listener, Datagrams::default()));
             batches.len() - 1
         });
@@ -289,7 +299,7 @@ impl<'a> Cx<'a> {
         self.link.close_reason.get_or_insert(reason);
     }
 
-    /// Notes that the client has shown valid credentials. A full connection table then evicts other clients first.
+    /// Records that the client has presented valid credentials. A full connection table then evicts other clients first.
     pub fn mark_authenticated(&mut self) {
         if !std::mem::replace(&mut self.link.is_authenticated, true) {
             self.pending.authenticated.push(self.conn);
@@ -339,33 +349,7 @@ impl<'a> Cx<'a> {
 
 impl PendingRequests {
     pub fn new(origin: Origin, limits: RequestLimits) -> PendingRequests {
-        PendingRequests {
-            origin,
-            cluster_view: Arc::default(),
-            applied: Index(0),
-            next_sequence: 1,
-            limits,
-            commands: Vec::new(),
-            command_count: 0,
-            writes: VecDeque::new(),
-            write_bytes: 0,
-            local_reads: QueryBatch::default(),
-            linearizable_reads: QueryBatch::default(),
-            read_slots: Vec::new(),
-            first_free: NO_SLOT,
-            read_count: 0,
-            read_bytes: 0,
-            keep_alives: Vec::new(),
-            keep_alives_dropped: 0,
-            issued_count: 0,
-            evicted: Vec::new(),
-            timed_out: Vec::new(),
-            authenticated: Vec::new(),
-            member_changes: Vec::new(),
-            work_spent: 0,
-            datagrams: Vec::new(),
-            pool: Vec::new(),
-        }
+        PendingRequests { origin, next_sequence: 1, limits, first_free_slot: NO_SLOT, ..PendingRequests::default() }
     }
 
     pub fn origin(&self) -> Origin {
@@ -406,7 +390,7 @@ impl PendingRequests {
 
     /// Completes the write `sequence`, which must be the oldest. Returns its connection, token and start time.
     pub fn complete_write(&mut self, sequence: u64) -> (ConnId, u64, Nanos) {
-        assert_eq!(sequence, self.oldest_sequence(), "outcomes come in the order of the writes");
+        assert_eq!(sequence, self.oldest_sequence(), "outcomes arrive in the order of the writes");
         let write = self.writes.pop_front().expect("an outcome for a write that was never issued");
         self.write_bytes -= write.bytes as usize;
         (write.conn, write.token, write.started_at)
@@ -418,7 +402,7 @@ impl PendingRequests {
         let slot = self.read_slots.get_mut(index as usize).filter(|entry| entry.generation == generation)?;
         let requester = slot.requester.take()?;
         slot.generation = slot.generation.wrapping_add(1);
-        slot.next_free = std::mem::replace(&mut self.first_free, index);
+        slot.next_free = std::mem::replace(&mut self.first_free_slot, index);
         self.read_count -= 1;
         self.read_bytes -= std::mem::take(&mut slot.bytes) as usize;
         Some(requester)
@@ -501,24 +485,16 @@ impl PendingRequests {
     fn allocate_read(&mut self, requester: Requester) -> u64 {
         self.read_count += 1;
         self.issued_count += 1;
-        if self.first_free == NO_SLOT {
+        if self.first_free_slot == NO_SLOT {
             let index = self.read_slots.len() as u64;
             self.read_slots.push(ReadSlot { generation: 0, next_free: NO_SLOT, bytes: 0, requester: Some(requester) });
             return index;
         }
-        let index = self.first_free;
+        let index = self.first_free_slot;
         let slot = &mut self.read_slots[index as usize];
-        self.first_free = slot.next_free;
+        self.first_free_slot = slot.next_free;
         slot.requester = Some(requester);
         u64::from(slot.generation) << 32 | u64::from(index)
-    }
-
-    fn keep_alive(&mut self, realm: RealmId, id: u64) {
-        if self.keep_alives.len() < self.limits.keep_alives {
-            self.keep_alives.push((realm as u8, id));
-        } else {
-            self.keep_alives_dropped += 1;
-        }
     }
 
     /// An empty buffer, from the pool if possible.
@@ -549,8 +525,7 @@ mod tests {
         PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), limits)
     }
 
-    const PUT: WriteHeader =
-        WriteHeader { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
+    const PUT: WriteHeader = WriteHeader::new(RealmId::Kv, 1);
 
     #[test]
     fn writes_get_consecutive_sequences_and_complete_in_order() {
@@ -578,7 +553,7 @@ mod tests {
         let first = pending.allocate_read(requester(9));
         assert_eq!(pending.complete_read(first), Some(requester(9)));
         let second = pending.allocate_read(requester(10));
-        assert_eq!(second as u32, first as u32, "the slot is used again");
+        assert_eq!(second as u32, first as u32, "the slot is reused");
         assert_eq!(pending.complete_read(first), None, "a late duplicate finds no waiter");
         assert_eq!(pending.complete_read(second), Some(requester(10)));
         assert_eq!(pending.read_count(), 0);

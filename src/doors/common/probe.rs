@@ -2,7 +2,7 @@
 //! I/O outside the event loops and passes the results back as events.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
@@ -186,7 +186,7 @@ impl Cidr {
     fn contains(&self, address: IpAddr) -> bool {
         let to_bits = |address: IpAddr| match address {
             IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
-            IpAddr::V6(address) => Ipv6Addr::to_bits(address),
+            IpAddr::V6(address) => address.to_bits(),
         };
         let diff = to_bits(self.network) ^ to_bits(address);
         self.network.is_ipv4() == address.is_ipv4() && diff.leading_zeros() >= self.prefix_len
@@ -208,7 +208,7 @@ impl std::str::FromStr for Cidr {
 
 impl fmt::Debug for Probe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a probe of at most {} ms", self.timeout.0 / 1_000_000)
+        f.debug_struct("Probe").field("timeout", &self.timeout).finish_non_exhaustive()
     }
 }
 

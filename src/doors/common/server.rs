@@ -17,6 +17,7 @@ use super::probe::Probe;
 use super::{ClusterView, Door};
 
 /// The node-wide state of one protocol. It creates a `Door` for each edge.
+#[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait Server: Sized + Send + Sync + 'static {
     /// The configuration keys, declared with `keys!`. Each key is also a command-line flag.
     type Args;
@@ -37,42 +38,32 @@ pub trait Server: Sized + Send + Sync + 'static {
     fn new_door(&self, origin: Origin) -> Self::Door;
 
     /// Called after each turn of the apply stage's loop, to collect data for pages and metrics.
-    fn observe(&self, state: &NodeState<'_>) {
-        let _ = state;
-    }
+    fn observe(&self, state: &NodeState<'_>) {}
 
     /// Called once after all edges have been created. Lets a door publish the node's metrics under its own names.
-    fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {
-        let _ = metrics;
-    }
+    fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {}
 
     /// Appends this door's metrics to `/metrics` on the admin port.
-    fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
-        let _ = (now, writer);
-    }
+    fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {}
 
     /// A page's name in the audit log, and the permission that it requires.
     fn page_permission(&self, name: &str) -> (&'static str, Permission) {
-        let _ = name;
         ("", Permission::ReadAll)
     }
 
     /// Requests a page's data from the event loops, which the caller then wakes. Returns a request id, or `None` if no data is
     /// needed.
     fn request_page_data(&self, name: &str) -> Option<u64> {
-        let _ = name;
         None
     }
 
     /// Whether the loops have supplied the data for this request.
     fn is_page_ready(&self, request_id: u64) -> bool {
-        let _ = request_id;
         true
     }
 
     /// Builds the page from the available data.
     fn render_page(&self, name: &str, now: Nanos) -> Page {
-        let _ = (name, now);
         Page::default()
     }
 

@@ -39,7 +39,7 @@ const WATCH_BYTES: usize = 160;
 /// The maximum number of pending history reads per connection. Each can produce a response of the maximum size.
 const HISTORY_READS_MAX: u32 = 8;
 
-/// The number of watches that delivering a revision may skip without charging the turn's budget.
+/// The delivery of a revision charges the turn's budget only if it skips more than this many watches.
 const FREE_VISITS: usize = 16;
 
 /// Set in the token of every read that a watch issues. Pass the results of such reads to `Watches::on_read_result`.
@@ -85,7 +85,7 @@ pub struct WatchSet {
     /// The number of pending history reads.
     history_reads: u32,
     /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
-    suspended: VecDeque<u64>,
+    suspended_ids: VecDeque<u64>,
 }
 
 /// The parameters of a new watch.
@@ -138,7 +138,7 @@ pub struct Watches {
     /// The offset of the current event group in the command's changes.
     group_offset: usize,
     /// Watches of closed connections. They are removed gradually, because one connection may have thousands.
-    closed: Vec<WatchSet>,
+    closed_sets: Vec<WatchSet>,
 }
 
 impl WatchSet {
@@ -151,12 +151,18 @@ impl WatchSet {
     }
 
     pub fn bytes(&self) -> usize {
-        self.bytes + self.entries.capacity() * size_of::<(u64, Handle)>() + self.suspended.capacity() * size_of::<u64>()
+        self.bytes
+            + self.entries.capacity() * size_of::<(u64, Handle)>()
+            + self.suspended_ids.capacity() * size_of::<u64>()
     }
 
     /// The watch's position in `entries`, or the position at which to insert it.
     fn find(&self, watch_id: u64) -> Result<usize, usize> {
         self.entries.binary_search_by_key(&watch_id, |(id, _)| *id)
+    }
+
+    fn handle(&self, watch_id: u64) -> Option<Handle> {
+        self.find(watch_id).ok().map(|index| self.entries[index].1)
     }
 
     pub fn contains(&self, watch_id: u64) -> bool {
@@ -165,7 +171,7 @@ impl WatchSet {
 
     /// Queues a watch in `WatchState::Suspended` to be resumed later.
     fn suspend(&mut self, cx: &mut Cx<'_>, watch_id: u64) {
-        self.suspended.push_back(watch_id);
+        self.suspended_ids.push_back(watch_id);
         cx.alarm_when_drained();
     }
 }
@@ -210,11 +216,11 @@ impl Watches {
             end => self.ranges.insert(request.key, Some(end), watch),
         };
         watch_set.entries.insert(index, (watch_id, handle));
-        let (bytes, mut freed) = (self.watch_bytes(handle), 0);
+        let (bytes, mut freed_bytes) = (self.watch_bytes(handle), 0);
         watch_set.bytes += bytes;
         // Free at least as much as was added, so that clients cannot add watches faster than closed ones are removed.
-        while freed < bytes && self.has_pending_cleanup() {
-            freed += self.cleanup_step();
+        while freed_bytes < bytes && self.has_pending_cleanup() {
+            freed_bytes += self.cleanup_step();
         }
         if request.revision > 0 && !S::NEEDS_CURRENT_REVISION {
             self.catch_up(session, cx, watch_id, handle);
@@ -222,13 +228,12 @@ impl Watches {
         }
         // Read the current revision with a history query, because such a query also makes this node start publishing changes.
         let flags = if request.with_previous { ops::flag::PREV_KV } else { 0 };
-        let (key, end) = (request.key.to_vec(), request.end.to_vec());
-        let query =
-            ops::Query::HistoryQuery(ops::HistoryQuery { key, end, flags, ..ops::HistoryQuery::default() }).encode();
+        let history =
+            ops::HistoryQuery { key: request.key.into(), end: request.end.into(), flags, ..Default::default() };
+        let query = ops::Query::HistoryQuery(history).encode();
+        let token = TOKEN_BIT | REVISION_READ_BIT | watch_id;
         cx.user = request.user;
-        cx.read(RealmId::Kv, consistency, TOKEN_BIT | REVISION_READ_BIT | watch_id, |out| {
-            out.extend_from_slice(&query)
-        });
+        cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
         true
     }
 
@@ -247,18 +252,18 @@ impl Watches {
     /// Queues the watches of a closed connection for removal by `cleanup_step`.
     pub fn on_closed(&mut self, watch_set: &mut WatchSet) {
         if !watch_set.is_empty() {
-            self.closed.push(std::mem::take(watch_set));
+            self.closed_sets.push(std::mem::take(watch_set));
         }
     }
 
     pub fn has_pending_cleanup(&self) -> bool {
-        !self.closed.is_empty()
+        !self.closed_sets.is_empty()
     }
 
     /// Removes one watch of a closed connection, and returns the number of bytes freed.
     pub fn cleanup_step(&mut self) -> usize {
-        let Some((_, handle)) = self.closed.last_mut().and_then(|set| set.entries.pop()) else {
-            self.closed.pop();
+        let Some((_, handle)) = self.closed_sets.last_mut().and_then(|set| set.entries.pop()) else {
+            self.closed_sets.pop();
             return 0;
         };
         let bytes = self.watch_bytes(handle);
@@ -268,10 +273,8 @@ impl Watches {
 
     /// Whether this watch has caught up, so that it receives the changes after `revision` as they happen.
     pub fn is_live(&self, watch_set: &WatchSet, watch_id: u64, revision: u64) -> bool {
-        let handle = watch_set.find(watch_id).ok().map(|index| watch_set.entries[index].1);
-        handle
-            .and_then(|handle| self.ranges.get(handle))
-            .is_some_and(|watch| watch.state == WatchState::Live && watch.next_revision <= revision + 1)
+        let watch = watch_set.handle(watch_id).and_then(|handle| self.ranges.get(handle));
+        watch.is_some_and(|watch| watch.state == WatchState::Live && watch.next_revision <= revision + 1)
     }
 
     /// Reads the next page of a watch's history. Suspends the watch instead if the connection has too much unsent output or too
@@ -308,26 +311,24 @@ impl Watches {
     /// Resumes suspended watches, oldest first, while the connection can accept output. Call this whenever the client may have
     /// read some output.
     pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
-        for _ in 0..session.watch_set().suspended.len() {
+        for _ in 0..session.watch_set().suspended_ids.len() {
             if session.watch_set().history_reads >= HISTORY_READS_MAX || cx.out_len() > UNSENT_BYTES_MAX {
                 break;
             }
-            let Some(watch_id) = session.watch_set().suspended.pop_front() else { break };
-            let watch_set = session.watch_set();
-            let Ok(index) = watch_set.find(watch_id) else { continue }; // Cancelled meanwhile.
-            let handle = watch_set.entries[index].1;
+            let Some(watch_id) = session.watch_set().suspended_ids.pop_front() else { break };
+            let Some(handle) = session.watch_set().handle(watch_id) else { continue }; // The watch has been cancelled.
             if self.watch_mut(handle).state != WatchState::Suspended {
                 continue;
             }
             if session.is_full(cx, watch_id) {
                 cx.spend(work::RECORD_COST);
-                session.watch_set().suspended.push_back(watch_id);
+                session.watch_set().suspended_ids.push_back(watch_id);
                 continue;
             }
             self.watch_mut(handle).state = WatchState::CatchingUp;
             self.catch_up(session, cx, watch_id, handle);
         }
-        if !session.watch_set().suspended.is_empty() {
+        if !session.watch_set().suspended_ids.is_empty() {
             cx.alarm_when_drained();
         }
     }
@@ -343,13 +344,10 @@ impl Watches {
         let (watch_id, is_revision_read) = (token & (REVISION_READ_BIT - 1), token & REVISION_READ_BIT != 0);
         let watch_set = session.watch_set();
         watch_set.history_reads -= u32::from(!is_revision_read);
-        if let Ok(index) = watch_set.find(watch_id) {
-            let handle = watch_set.entries[index].1;
+        if let Some(handle) = watch_set.handle(watch_id) {
             let result = match response {
-                Some(response) if is_revision_read => {
-                    self.on_current_revision(session, cx, handle, response).map_err(Some)
-                }
-                Some(response) => self.on_history(session, cx, handle, response).map_err(Some),
+                Some(reply) if is_revision_read => self.on_current_revision(session, cx, handle, reply).map_err(Some),
+                Some(reply) => self.on_history(session, cx, handle, reply).map_err(Some),
                 None => Err(None),
             };
             if let Err(reason) = result {
@@ -408,7 +406,8 @@ impl Watches {
         watch.send_created(session, cx, None);
         session.send_history(cx, watch.watch_id, &page);
         // Never move a watch back before its start revision, which may be in the future.
-        (watch.next_revision, watch.sub_revision) = (watch.next_revision.max(page.next_revision), page.sub_revision);
+        watch.next_revision = watch.next_revision.max(page.next_revision);
+        watch.sub_revision = page.sub_revision;
         self.advance(session, cx, handle, revision);
         Ok(())
     }
@@ -417,7 +416,8 @@ impl Watches {
     /// be called again.
     pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], sessions: &mut impl SessionAccess<S>) -> bool {
         if self.ranges.is_empty() {
-            (self.group_offset, self.sent_hits) = (0, 0);
+            self.group_offset = 0;
+            self.sent_hits = 0;
             self.hits.clear();
             return true;
         }
@@ -425,10 +425,10 @@ impl Watches {
         let mut rest = &changes[self.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
             let has_events = group.event_count != ops::EVENTS_OMITTED;
-            let mut visited = if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
+            let mut visit_count = if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
             // If the events are missing or match too many watches, each watch reads them from the history instead.
-            if !has_events || visited > MATCHES_MAX {
-                visited += self.ranges.len();
+            if !has_events || visit_count > MATCHES_MAX {
+                visit_count += self.ranges.len();
                 let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
                 handles.into_iter().for_each(|handle| self.resync(handle, group.revision, sessions));
             } else {
@@ -442,7 +442,8 @@ impl Watches {
                     self.deliver(group.revision, watch_hits, &events, sessions);
                     self.sent_hits += watch_hits.len();
                 }
-                (self.hits, self.events) = (hits, events);
+                self.hits = hits;
+                self.events = events;
                 if !has_budget {
                     return false;
                 }
@@ -451,7 +452,7 @@ impl Watches {
             }
             self.group_offset = changes.len() - rest.len();
             // Charge the turn's budget for the skipped watches too. They get no event, but finding them takes time.
-            if visited > FREE_VISITS && !sessions.has_budget(visited * work::RECORD_COST / 4) {
+            if visit_count > FREE_VISITS && !sessions.has_budget(visit_count * work::RECORD_COST / 4) {
                 return false;
             }
         }
@@ -472,7 +473,7 @@ impl Watches {
         if watch.state != WatchState::Live || revision < watch.next_revision {
             return; // The watch is already catching up, or starts later.
         }
-        (watch.state, watch.next_revision, watch.sub_revision) = (WatchState::CatchingUp, revision, 0);
+        watch.restart_at(revision, WatchState::CatchingUp);
         let (conn, watch_id) = (watch.conn, watch.watch_id);
         sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
     }
@@ -481,7 +482,7 @@ impl Watches {
     /// matches skipped because the watch is not live or does not need this revision. If there are more than `MATCHES_MAX`
     /// matches, all are skipped.
     fn find_hits<S: Watcher>(&mut self, group: &EventGroup<'_>) -> usize {
-        let mut skipped = 0;
+        let mut skip_count = 0;
         self.hits.clear();
         self.events.clear();
         let mut rest = group.bytes;
@@ -491,11 +492,11 @@ impl Watches {
                 if watch.accepts(group.revision) {
                     hits.push(Hit { conn: watch.conn, handle, offsets: [0; 3], is_deletion: false });
                 } else {
-                    skipped += 1;
+                    skip_count += 1;
                 }
             });
-            if hits.len() + skipped > MATCHES_MAX {
-                return skipped + std::mem::take(hits).len();
+            if hits.len() + skip_count > MATCHES_MAX {
+                return skip_count + std::mem::take(hits).len();
             }
             if hits.len() > first_hit {
                 let start = self.events.len();
@@ -506,7 +507,7 @@ impl Watches {
             }
         }
         self.hits.sort_unstable();
-        skipped
+        skip_count
     }
 
     fn deliver<S: Watcher>(
@@ -521,7 +522,7 @@ impl Watches {
         let Some(watch) = watch.filter(|watch| watch.accepts(revision)) else { return };
         sessions.with_session(watch.conn, |session: &mut S, cx| {
             if session.is_full(cx, watch.watch_id) {
-                (watch.state, watch.next_revision, watch.sub_revision) = (WatchState::Suspended, revision, 0);
+                watch.restart_at(revision, WatchState::Suspended);
                 return session.watch_set().suspend(cx, watch.watch_id);
             }
             session.send_events(cx, watch.watch_id, revision, Events::new(watch_hits, events, watch.with_previous));
@@ -534,6 +535,13 @@ impl Watch {
     /// Whether the watch is live and still needs this revision.
     fn accepts(&self, revision: u64) -> bool {
         self.state == WatchState::Live && revision >= self.next_revision
+    }
+
+    /// Stops following the stream of changes. The watch will read history from the start of `revision`.
+    fn restart_at(&mut self, revision: u64, state: WatchState) {
+        self.state = state;
+        self.next_revision = revision;
+        self.sub_revision = 0;
     }
 
     /// Confirms the watch once, before its first event.

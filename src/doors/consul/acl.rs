@@ -2,28 +2,45 @@
 
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::fields::FieldReader;
-use quorate_realms::catalog::ops::{Op, OpResult, Verb};
+use quorate_realms::catalog::ops::OpResult;
 use quorate_realms::catalog::records::{Grant, Id};
-use quorate_realms::catalog::topics::{Notification, Topic};
-use quorate_realms::catalog::{ACL_NOT_FOUND, State, format_uuid};
+use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
 use quorate_wire::date;
 use serde_json::{Map, Value, json};
 
 use crate::config::AclMode;
-use crate::context::Context;
-use crate::error::{ApiError, server_error};
 use crate::identities::identity_rules;
-use crate::json::{ObjectWriter, put_list, put_value};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
 use crate::policies::compile;
-use crate::progress::{Progress, ReadResult, ready};
+use crate::prelude::*;
 use crate::records::{REDACTED, parse_fields, parse_uuid};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, hashed_body};
+use crate::schema::hashed_body;
 
-fn kind_name(kind: AclKind) -> &'static str {
+pub fn kind_name(kind: AclKind) -> &'static str {
     ["policy", "role", "token"][kind as usize]
+}
+
+/// The kind of record that the request's route serves: policies, roles or tokens.
+pub fn route_kind(request: &Request) -> AclKind {
+    match request.route.path.trim_end_matches('/') {
+        "/v1/acl/policy" | "/v1/acl/policies" => AclKind::Policy,
+        "/v1/acl/role" | "/v1/acl/roles" => AclKind::Role,
+        _ => AclKind::Token,
+    }
+}
+
+/// The id or name in the path of a request for one policy, role or token.
+pub fn required_id(request: &Request) -> Result<&str, ApiError> {
+    request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][route_kind(request) as usize])
+}
+
+/// Looks up an ACL record, and returns it together with its id.
+pub fn find_record(state: &State, kind: AclKind, id: Option<Id>) -> Option<(Id, Grant<'_>)> {
+    Some((id?, state.grant(kind, &id?)?))
+}
+
+/// Whether the id is reserved for a built-in record. Such an id is zero except for its last byte.
+pub fn is_builtin(id: &Id) -> bool {
+    id[..15] == [0; 15]
 }
 
 /// Writes an ACL record as JSON. `names` holds the names of its linked policies and roles, encoded as in `OpResult::Grant`.
@@ -55,9 +72,7 @@ pub fn put_record(out: &mut Vec<u8>, kind: AclKind, id: &Id, grant: &Grant<'_>, 
     if kind == AclKind::Token {
         object.text("CreateTime", &date::format(grant.created_ms));
     }
-    object.number("CreateIndex", grant.create);
-    object.number("ModifyIndex", grant.modify);
-    object.end();
+    object.end_with_indexes(grant.create, grant.modify);
 }
 
 /// Whether a token or a binding rule belongs to this auth method.
@@ -66,14 +81,11 @@ pub fn belongs_to_method(grant: &Grant<'_>, method: &str) -> bool {
         && parse_fields(grant.body).get("AuthMethod").is_some_and(|value| value == method)
 }
 
-pub fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
-    reply.block_on(request, state.topic_index(Topic::Grants), &[Notification::Topic(Topic::Grants as u8)])
-}
-
 /// Lists the policies, roles or tokens that match the parameters `policy`, `role`, `authmethod` and `servicename`.
-fn list(kind: AclKind, request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
-    let param = |name| request.param(name).filter(|value| !value.is_empty());
+pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let kind = route_kind(request);
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
+    let param = |name| request.non_empty_param(name);
     let has_link = |name, ids: &[u8]| {
         param(name).is_none_or(|id| ids.as_chunks().0.iter().any(|linked_id| format_uuid(linked_id) == *id))
     };
@@ -108,41 +120,22 @@ fn list(kind: AclKind, request: &Request, context: &Context<'_>, state: &State, 
 }
 
 /// Whether a policy takes effect in this datacenter.
-pub fn applies_in(policy: &serde_json::Map<String, Value>, datacenter: &str) -> Result<bool, String> {
+pub fn applies_in(policy: &JsonObject, datacenter: &str) -> Result<bool, String> {
     let datacenters = schema::string_list(policy, "Datacenters")?.unwrap_or_default();
     Ok(datacenters.is_empty() || datacenters.contains(&datacenter))
 }
 
-pub fn list_tokens(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    list(AclKind::Token, request, context, state, reply)
-}
-
-pub fn list_policies(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    list(AclKind::Policy, request, context, state, reply)
-}
-
-pub fn list_roles(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    list(AclKind::Role, request, context, state, reply)
-}
-
 /// Returns the policy, role or token that the path selects, by id or by `name/NAME`.
-fn read_record(
-    kind: AclKind,
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
-    let name = request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?;
-    ready!(block_on(request, state, reply));
+pub fn read(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let kind = route_kind(request);
+    let name = required_id(request)?;
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
     let id = match name.strip_prefix("name/").filter(|_| kind != AclKind::Token) {
         Some(name) => state.grant_id_by_name(kind, name),
         None => parse_uuid(name),
     };
-    let Some((id, grant)) = id.and_then(|id| Some((id, state.grant(kind, &id)?))) else {
-        let text = format!("Requested {} does not exist: {ACL_NOT_FOUND}", kind_name(kind));
-        return Err(ApiError::new(404, text));
-    };
+    let not_found = || ApiError::new(404, format!("Requested {} does not exist: {ACL_NOT_FOUND}", kind_name(kind)));
+    let (id, grant) = find_record(state, kind, id).ok_or_else(not_found)?;
     put_record(&mut reply.body, kind, &id, &grant, &state.linked_names(&grant), context.can_read_secrets());
     if kind == AclKind::Token && request.has_param("expanded") {
         reply.body.pop();
@@ -175,34 +168,20 @@ fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: 
     out.extend_from_slice(&extra_fields.to_string().as_bytes()[1..]);
 }
 
-pub fn read_token(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    read_record(AclKind::Token, request, context, state, reply)
-}
-
-pub fn read_policy(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    read_record(AclKind::Policy, request, context, state, reply)
-}
-
-pub fn read_role(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    read_record(AclKind::Role, request, context, state, reply)
-}
-
-/// Returns the caller's own token. This needs no permission.
+/// Returns the caller's own token. The route needs no permission.
 pub fn read_self(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
     let id = state.grant_id_by_name(AclKind::Token, &request.token);
-    let entry = id.and_then(|id| Some((id, state.grant(AclKind::Token, &id)?)));
-    let (id, token) = entry.ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
+    let (id, token) = find_record(state, AclKind::Token, id).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
     put_record(&mut reply.body, AclKind::Token, &id, &token, &state.linked_names(&token), true);
     Ok(Progress::Done)
 }
 
 /// Resolves the policy or role links in the JSON field `name`. Each link has an id or a name. Returns the concatenated ids.
-pub fn resolve_links(state: &State, kind: AclKind, object: &Value, name: &str) -> Result<Vec<u8>, ApiError> {
+pub fn resolve_links(state: &State, kind: AclKind, object: &JsonObject, name: &str) -> Result<Vec<u8>, ApiError> {
     let mut ids: Vec<Id> = Vec::new();
     let empty = Map::new();
-    let object = object.as_object().unwrap_or(&empty);
-    for link in schema::get(object, name).as_array().into_iter().flatten() {
+    for link in schema::list(object, name) {
         let text = |name| schema::text(link.as_object().unwrap_or(&empty), name).map_err(server_error);
         let (id, name) = (text("ID")?, text("Name")?);
         let linked_id = match id {
@@ -222,41 +201,35 @@ pub fn resolve_links(state: &State, kind: AclKind, object: &Value, name: &str) -
 }
 
 /// Parses the JSON body and the id in the path. A request without an id creates a new record.
-pub fn parse_request(request: &Request, kind: AclKind) -> Result<(Value, Option<Id>), ApiError> {
+pub fn parse_request(request: &Request, kind: AclKind) -> Result<(JsonObject, Option<Id>), ApiError> {
     let title = ["Policy", "Role", "Token"][kind as usize];
     let object = match serde_json::from_slice(&request.body) {
-        Ok(object @ Value::Object(_)) => object,
-        Ok(_) => {
-            return Err(ApiError::new(400, format!("{title} decoding failed: the body is not a JSON object")));
-        }
-        Err(error) => return Err(ApiError::new(400, format!("{title} decoding failed: {error}"))),
+        Ok(Value::Object(object)) => object,
+        Ok(_) => return Err(bad_request(format!("{title} decoding failed: the body is not a JSON object"))),
+        Err(error) => return Err(bad_request(format!("{title} decoding failed: {error}"))),
     };
     let id_field = if kind == AclKind::Token { "AccessorID" } else { "ID" };
-    let body_id = schema::text(object.as_object().expect("the value is an object"), id_field).map_err(server_error)?;
-    let path = String::from_utf8_lossy(request.key());
+    let body_id = schema::text(&object, id_field).map_err(server_error)?;
+    let path = request.key_text();
     if path.is_empty() {
-        return match kind {
-            AclKind::Token => Ok((object, None)),
-            _ if body_id.is_empty() => Ok((object, None)),
-            _ => {
-                let text = format!("Cannot specify the ID when creating a new {}", kind_name(kind));
-                Err(ApiError::new(400, text))
-            }
-        };
+        if kind != AclKind::Token && !body_id.is_empty() {
+            return Err(bad_request(format!("Cannot specify the ID when creating a new {}", kind_name(kind))));
+        }
+        return Ok((object, None));
     }
     if !body_id.is_empty() && body_id != path {
         let label = if kind == AclKind::Token { "Token Accessor" } else { title };
-        return Err(ApiError::new(400, format!("{label} ID in URL and payload do not match")));
+        return Err(bad_request(format!("{label} ID in URL and payload do not match")));
     }
     let id = parse_uuid(&path).ok_or_else(|| server_error(format!("{title} ID invalid UUID")))?;
     Ok((object, Some(id)))
 }
 
 /// Responds with the created or updated record.
-pub fn respond_with_record(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("")?;
-    match OpResult::take(&mut FieldReader(applied.body)) {
-        Some(OpResult::Grant(kind, id, grant, names)) if applied.succeeded => {
+pub fn respond_with_record(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("")?;
+    match OpResult::take(&mut FieldReader(result.body)) {
+        Some(OpResult::Grant(kind, id, grant, names)) if result.succeeded => {
             put_record(&mut reply.body, kind, &id, &grant, names, true);
             Ok(())
         }
@@ -265,71 +238,50 @@ pub fn respond_with_record(_: &Request, applied: &ApplyResult<'_>, reply: &mut R
 }
 
 fn check_name(kind: AclKind, name: &str) -> Result<(), &'static str> {
-    let is_valid = |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     match (kind, name.split_once('/')) {
         (AclKind::Policy, _) if name.len() > 128 => Err("The maximum length is 128 characters"),
         (AclKind::Policy, Some(("" | "builtin", _))) => Err("Names cannot be prefixed with '/' or 'builtin/'"),
-        (AclKind::Policy, Some((first, second))) if is_valid(first) && is_valid(second) => Ok(()),
-        (_, None) if is_valid(name) && name.len() <= 256 => Ok(()),
+        (AclKind::Policy, Some((first, second))) if has_simple_chars(first) && has_simple_chars(second) => Ok(()),
+        (_, None) if has_simple_chars(name) && name.len() <= 256 => Ok(()),
         (AclKind::Policy, _) => Err("Only alphanumeric characters, a single '/', '-' and '_' are allowed"),
         _ => Err("Only alphanumeric characters, '-' and '_' are allowed, 256 at most"),
     }
 }
 
 /// Creates or updates a policy or a role.
-fn put_policy_or_role(
-    kind: AclKind,
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    ops: &mut Ops,
-) -> WriteResult {
-    let (object, id) = parse_request(request, kind)?;
-    let fields = object.as_object().expect("the value is an object");
+pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let kind = route_kind(request);
+    let (fields, id) = parse_request(request, kind)?;
     let title = if kind == AclKind::Policy { "Policy" } else { "Role" };
-    let name = schema::text(fields, "Name").map_err(server_error)?;
-    let old = id.map(|id| {
-        state
-            .grant(kind, &id)
-            .ok_or_else(|| server_error(format!("cannot find {} {}", kind_name(kind), format_uuid(&id))))
-    });
-    let old = old.transpose()?;
+    let name = schema::text(&fields, "Name").map_err(server_error)?;
+    let not_found = |id| server_error(format!("cannot find {} {}", kind_name(kind), format_uuid(&id)));
+    let old = id.map(|id| state.grant(kind, &id).ok_or_else(|| not_found(id))).transpose()?;
     if name.is_empty() {
         return Err(server_error(format!("Invalid {title}: no Name is set")));
     }
-    let is_same_name = old.is_some_and(|old| old.name == name);
-    if !is_same_name {
+    if old.is_none_or(|old| old.name != name) {
         check_name(kind, name).map_err(|error| server_error(format!("Invalid {title}: invalid Name. {error}")))?;
-    }
-    if !is_same_name && state.grant_id_by_name(kind, name).is_some() {
-        return Err(server_error(format!("Invalid {title}: A {title} with Name {name:?} already exists")));
+        if state.grant_id_by_name(kind, name).is_some() {
+            return Err(server_error(format!("Invalid {title}: A {title} with Name {name:?} already exists")));
+        }
     }
     let (schema, rules, policies) = match kind {
-        AclKind::Policy => (schema::POLICY, compile(schema::text(fields, "Rules").map_err(server_error)?), Vec::new()),
+        AclKind::Policy => (schema::POLICY, compile(schema::text(&fields, "Rules").map_err(server_error)?), Vec::new()),
         _ => {
-            let policies = resolve_links(state, AclKind::Policy, &object, "Policies")?;
-            (schema::ROLE, identity_rules(fields, "role", context.datacenter()), policies)
+            let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
+            (schema::ROLE, identity_rules(&fields, "role", context.datacenter()), policies)
         }
     };
     let mut rules = rules.map_err(server_error)?;
-    if !applies_in(fields, context.datacenter()).map_err(server_error)? {
+    if !applies_in(&fields, context.datacenter()).map_err(server_error)? {
         rules.clear();
     }
-    // The ids of built-in records are zero except for the last byte.
-    if id.is_some_and(|id| id[..15] == [0; 15]) && old.is_some_and(|old| old.rules != rules) {
+    if id.is_some_and(|id| is_builtin(&id)) && old.is_some_and(|old| old.rules != rules) {
         return Err(server_error(format!("Changing the Rules for the builtin {name} policy is not permitted")));
     }
-    let body = hashed_body(schema, &object, &[name.as_bytes(), &policies]).map_err(server_error)?;
+    let body = hashed_body(schema, &fields.clone().into(), &[name.as_bytes(), &policies]).map_err(server_error)?;
     let grant = Grant { name, rules: &rules, policies: &policies, body: &body, ..Grant::default() };
     let verb = if id.is_some() { Verb::Set } else { Verb::Cas };
     ops.push(&Op::Grant(verb, kind, id.unwrap_or(ops.new_id), grant));
     Ok(WritePlan::Commit(respond_with_record))
-}
-
-pub fn put_policy(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    put_policy_or_role(AclKind::Policy, request, context, state, ops)
-}
-
-pub fn put_role(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    put_policy_or_role(AclKind::Role, request, context, state, ops)
 }

@@ -10,23 +10,15 @@ pub mod telemetry;
 use std::sync::atomic::Ordering;
 
 use quorate_realms::Member;
-use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{CRITICAL, Node};
-use quorate_realms::catalog::rules::Resource;
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::{SERF_CHECK_ID, State};
 
 use crate::config::{AclMode, VERSION};
-use crate::context::Context;
-use crate::error::{ApiError, decode_error};
-use crate::json::{ObjectWriter, put_value};
-use crate::lists::ListSource;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
-use crate::progress::{Progress, ReadResult, ready};
+use crate::prelude::*;
 use crate::records::parse_fields;
-use crate::reply::Reply;
-use crate::request::{Request, Via};
-use crate::{filter_fields, host, schema};
+use crate::request::Via;
+use crate::{filter_fields, host};
 
 /// Serf's member status codes.
 const ALIVE: u64 = 1;
@@ -36,11 +28,9 @@ const FAILED: u64 = 4;
 
 /// Lists the servers, and then the client agents. Hosts without an agent are not members.
 pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let is_wan = request.param("wan").is_some_and(|wan| !wan.is_empty());
+    let is_wan = request.non_empty_param("wan").is_some();
     let servers = context.cluster_view.members.iter().zip(0..).filter_map(|(member, index)| {
-        let name = context
-            .member_node(member.node, state)
-            .map_or(host::default_node_name(member.node), |node| node.name.into());
+        let name = context.member_name(member.node, state);
         let mut row = Vec::new();
         put_member(&mut row, context, member, state, is_wan);
         context.can_read(Resource::Node, name).then_some(((0.0, index), Vec::new(), row))
@@ -62,14 +52,15 @@ pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &
 /// Writes a server in the format of a Serf member. With `is_wan`, the member's name includes its datacenter.
 fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: &State, is_wan: bool) {
     let id = host::member_uuid(context.cluster_view.cluster, member.node);
-    let (default_name, (address, port)) = (host::default_node_name(member.node), host::split_address(&member.address));
-    let registered = context.member_node(member.node, state);
-    let node = registered.unwrap_or(Node { name: &default_name, address: &address, ..Node::default() });
+    let default_name = host::default_node_name(member.node);
+    let (address, port) = host::split_address(&member.address);
+    let registered_node = context.member_node(member.node, state);
+    let node = registered_node.unwrap_or(Node { name: &default_name, address: &address, ..Node::default() });
     let has_left = host::has_left(state, node.name);
     let status = match member.node == context.cluster_view.node_id || state.server_timer(node.name).is_some() {
         true if has_left => LEAVING,
         true => ALIVE,
-        false if has_left || registered.is_none() => LEFT,
+        false if has_left || registered_node.is_none() => LEFT,
         false => FAILED,
     };
     let mut object = ObjectWriter::begin(out);
@@ -78,33 +69,12 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
     object.number("Port", port.into());
     let mut tags = ObjectWriter::begin(object.field("Tags"));
     let (build, port) = (format!("{VERSION}:"), port.to_string());
-    for (name, value) in [
-        ("acls", "0"),
-        ("build", &build),
-        ("dc", context.datacenter()),
-        ("id", registered.map_or(&*id, |node| node.id)),
-        ("port", &port),
-        ("raft_vsn", "3"),
-        ("role", "consul"),
-        ("segment", ""),
-        ("vsn", "2"),
-        ("vsn_max", "3"),
-        ("vsn_min", "2"),
-    ] {
-        tags.text(name, value);
-    }
+    tags.texts(&[("acls", "0"), ("build", &build), ("dc", context.datacenter())]);
+    tags.texts(&[("id", registered_node.map_or(&*id, |node| node.id)), ("port", &port), ("raft_vsn", "3")]);
+    tags.texts(&[("role", "consul"), ("segment", ""), ("vsn", "2"), ("vsn_max", "3"), ("vsn_min", "2")]);
     tags.end();
     object.number("Status", status);
-    for (name, version) in [
-        ("ProtocolMin", 1),
-        ("ProtocolMax", 5),
-        ("ProtocolCur", 2),
-        ("DelegateMin", 2),
-        ("DelegateMax", 5),
-        ("DelegateCur", 4),
-    ] {
-        object.number(name, version);
-    }
+    object.fields(r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"DelegateCur":4"#);
     object.end();
 }
 
@@ -124,19 +94,13 @@ pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply:
     config.end();
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` fails without this field.
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
-    let local_member = context.cluster_view.members.iter().find(|member| member.node == context.cluster_view.node_id);
-    match local_member.filter(|_| host.is_local) {
+    match context.cluster_view.local_member().filter(|_| host.is_local) {
         Some(local_member) => put_member(object.field("Member"), context, local_member, state, false),
         None => put_client_member(object.field("Member"), context, &node, state),
     }
-    let mut stats = ObjectWriter::begin(object.field("Stats"));
     let is_server = !matches!(request.via, Via::Agent(_));
-    let is_leader = is_server && context.cluster_view.leader == Some(context.cluster_view.node_id);
-    let mut consul = ObjectWriter::begin(stats.field("consul"));
-    consul.text("leader", if is_leader { "true" } else { "false" });
-    consul.text("server", if is_server { "true" } else { "false" });
-    consul.end();
-    stats.end();
+    let is_leader = is_server && context.cluster_view.is_leader();
+    object.raw("Stats", &format!(r#"{{"consul":{{"leader":"{is_leader}","server":"{is_server}"}}}}"#));
     let meta = parse_fields(node.body).remove("Meta").unwrap_or_default();
     put_value(object.field("Meta"), &meta);
     object.raw("xDS", "null");
@@ -150,12 +114,9 @@ fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, 
     object.text("Name", node.name);
     object.text("Addr", node.address);
     object.number("Port", 0);
-    let (mut tags, build) = (ObjectWriter::begin(object.field("Tags")), format!("{VERSION}:"));
-    for (name, value) in
-        [("build", &*build), ("dc", context.datacenter()), ("id", node.id), ("role", "node"), ("vsn", "2")]
-    {
-        tags.text(name, value);
-    }
+    let mut tags = ObjectWriter::begin(object.field("Tags"));
+    tags.text("build", &format!("{VERSION}:"));
+    tags.texts(&[("dc", context.datacenter()), ("id", node.id), ("role", "node"), ("vsn", "2")]);
     tags.end();
     let has_failed = clients::serf_check(state, node.name).is_some_and(|check| check.status == CRITICAL);
     object.number("Status", if has_failed { FAILED } else { ALIVE });
@@ -164,9 +125,7 @@ fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, 
 
 pub fn version(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let mut object = ObjectWriter::begin(&mut reply.body);
-    for (name, value) in [("SHA", ""), ("BuildDate", "1970-01-01T00:00:01Z"), ("HumanVersion", VERSION), ("FIPS", "")] {
-        object.text(name, value);
-    }
+    object.texts(&[("SHA", ""), ("BuildDate", "1970-01-01T00:00:01Z"), ("HumanVersion", VERSION), ("FIPS", "")]);
     object.end();
     Ok(Progress::Done)
 }
@@ -179,7 +138,7 @@ pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
 
 /// Succeeds if the address already belongs to a member. This endpoint cannot add members.
 pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
-    let text = String::from_utf8_lossy(request.key());
+    let text = request.key_text();
     let (target_host, _) = host::split_address(&text);
     if context.cluster_view.members.iter().any(|member| host::split_address(&member.address).0 == target_host) {
         return Ok(Progress::Done);
@@ -188,7 +147,7 @@ pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResu
         "1 error occurred:\n\t* Failed to join {text}: it is not a member of this cluster; a server is added with `quorate \
          member add`, and Consul's own agents cannot join\n\n"
     );
-    Err(ApiError::new(500, text))
+    Err(server_error(text))
 }
 
 /// Fails with 403 unless the caller may control this server.
@@ -203,11 +162,11 @@ fn require_operator(request: &Request, context: &Context<'_>, action: &str) -> R
     Err(ApiError::new(403, format!("Permission denied: {action} needs {credential}")))
 }
 
-/// Stops the server like SIGTERM, after the `Maintainer` has recorded the departure.
+/// Stops the server as SIGTERM does, after the `Maintainer` has recorded the departure.
 pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     require_operator(request, context, "stopping a server")?;
     if context.config.hooks.is_none() {
-        return Err(ApiError::new(500, "this server cannot be stopped from here"));
+        return Err(server_error("this server cannot be stopped from here"));
     }
     context.config.leave_requested.store(true, Ordering::Release);
     Ok(Progress::Done)
@@ -215,15 +174,12 @@ pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadRes
 
 /// Removes an unreachable node with its services and checks. A reachable node is kept, since it would register again.
 pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let name = String::from_utf8_lossy(request.key());
+    let name = request.key_text();
     let name = name.strip_suffix(&format!(".{}", context.datacenter())).unwrap_or(&name);
-    let Some(node) = state.node(name) else {
-        return Err(ApiError::new(500, format!("agent: No node found with name '{name}'")));
-    };
-    let is_server =
-        context.cluster_view.members.iter().any(|member| {
-            context.member_node(member.node, state).is_some_and(|server_node| server_node.name == node.name)
-        });
+    let node = state.node(name).ok_or_else(|| server_error(format!("agent: No node found with name '{name}'")))?;
+    let mut server_nodes =
+        context.cluster_view.members.iter().filter_map(|member| context.member_node(member.node, state));
+    let is_server = server_nodes.any(|server_node| server_node.name == node.name);
     let is_reachable = match is_server {
         true => state.server_timer(node.name).is_some(),
         false => state.check(node.name, SERF_CHECK_ID).is_none_or(|check| check.status != "critical"),
@@ -246,9 +202,7 @@ pub fn parse_token_update(kind: &[u8], body: &[u8]) -> Result<(&'static str, Str
         b"agent_recovery" | b"agent_master" | b"acl_agent_master_token" | b"replication" | b"acl_replication_token" => {
             "unused"
         }
-        other => {
-            return Err(ApiError::new(404, format!("Token {:?} is unknown", String::from_utf8_lossy(other))));
-        }
+        other => return Err(ApiError::new(404, format!("Token {:?} is unknown", String::from_utf8_lossy(other)))),
     };
     Ok((kind, schema::text(&object, "Token").map_err(decode_error)?.into()))
 }

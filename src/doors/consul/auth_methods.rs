@@ -2,23 +2,13 @@
 
 use quorate_base::checksum::hash128;
 use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Grant, Id};
-use quorate_realms::catalog::topics::Topic;
-use quorate_realms::catalog::{ACL_NOT_FOUND, State, format_uuid};
-use serde_json::{Map, Value};
+use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
 
-use crate::acl::{belongs_to_method, block_on, put_record, respond_with_record};
+use crate::acl::{belongs_to_method, find_record, put_record, respond_with_record};
 use crate::claims::{BindingRule, Verifier};
-use crate::context::Context;
-use crate::error::{ApiError, server_error};
-use crate::json::put_list;
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, respond_true};
-use crate::progress::{Progress, ReadResult, ready};
+use crate::prelude::*;
 use crate::records::{parse_fields, parse_uuid};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
 
 /// Limits on the size of an auth method or binding rule, and on the number of rules per method. Any client can make a server
 /// parse them by attempting a login.
@@ -42,15 +32,11 @@ pub fn grants_of_method<'a>(state: &'a State, kind: AclKind, method: &'a str) ->
 
 /// Makes the command fail if the auth method is changed or deleted before the command is applied.
 pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
-    ops.push(&Op::Grant(
-        Verb::CheckIndex,
-        AclKind::AuthMethod,
-        method_id(method.name),
-        Grant { modify: method.modify, ..Grant::default() },
-    ));
+    let expected = Grant { modify: method.modify, ..Grant::default() };
+    ops.push(&Op::Grant(Verb::CheckIndex, AclKind::AuthMethod, method_id(method.name), expected));
 }
 
-fn parse(request: &Request) -> Result<Map<String, Value>, ApiError> {
+fn parse(request: &Request) -> Result<JsonObject, ApiError> {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("an auth method or a binding rule may have {BODY_MAX} bytes")));
     }
@@ -60,14 +46,13 @@ fn parse(request: &Request) -> Result<Map<String, Value>, ApiError> {
 pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = parse(request)?;
     let text = |name| schema::text(&object, name).map_err(server_error);
-    let path = String::from_utf8_lossy(request.key());
+    let path = request.key_text();
     let name = match text("Name")? {
         "" => &*path,
         name if path.is_empty() || name == path => name,
-        _ => return Err(ApiError::new(400, "AuthMethod Name in URL and payload do not match")),
+        _ => return Err(bad_request("AuthMethod Name in URL and payload do not match")),
     };
-    let is_valid_name =
-        name.len() <= 128 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let is_valid_name = name.len() <= 128 && has_simple_chars(name);
     let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl| ttl.0 / 1_000_000_000);
     let error = match text("Type")? {
         _ if name.is_empty() => "no Name is set".into(),
@@ -92,12 +77,8 @@ pub fn delete_method(request: &Request, _: &Context<'_>, state: &State, ops: &mu
         return Ok(WritePlan::respond("true"));
     }
     // Require that no ACL record has changed. Otherwise the token of a concurrent login would outlive its auth method.
-    ops.push(&Op::Grant(
-        Verb::CheckIndex,
-        AclKind::Token,
-        [0; 16],
-        Grant { modify: state.topic_index(Topic::Grants), ..Grant::default() },
-    ));
+    let expected = Grant { modify: state.topic_index(Topic::Grants), ..Grant::default() };
+    ops.push(&Op::Grant(Verb::CheckIndex, AclKind::Token, [0; 16], expected));
     let mut delete = |kind, id| ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
     grants_of_method(state, AclKind::BindingRule, name).for_each(|(id, _)| delete(AclKind::BindingRule, id));
     let mut tokens = grants_of_method(state, AclKind::Token, name);
@@ -109,8 +90,8 @@ pub fn delete_method(request: &Request, _: &Context<'_>, state: &State, ops: &mu
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn respond_partly_deleted(_: &Request, applied: &ApplyResult<'_>, _: &mut Reply) -> Result<(), ApiError> {
-    applied.check("")?;
+fn respond_partly_deleted(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Result<(), ApiError> {
+    result.check("")?;
     Err(server_error(format!(
         "the method's rules and {TOKENS_MAX} of its tokens are deleted; repeat the request to delete the rest"
     )))
@@ -118,15 +99,13 @@ fn respond_partly_deleted(_: &Request, applied: &ApplyResult<'_>, _: &mut Reply)
 
 pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let mut object = parse(request)?;
-    let (verb, id) = match String::from_utf8_lossy(request.key()) {
+    let (verb, id) = match request.key_text() {
         path if path.is_empty() => (Verb::Cas, ops.new_id),
         path => {
-            let old = parse_uuid(&path).and_then(|id| Some((id, state.grant(AclKind::BindingRule, &id)?)));
+            let old = find_record(state, AclKind::BindingRule, parse_uuid(&path));
             let (id, old) = old.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
             let auth_method = parse_fields(old.body).remove("AuthMethod").unwrap_or_default();
-            if schema::text(&object, "AuthMethod")
-                .is_ok_and(|requested| !requested.is_empty() && auth_method != requested)
-            {
+            if schema::text(&object, "AuthMethod").is_ok_and(|name| !name.is_empty() && auth_method != name) {
                 return Err(server_error("the AuthMethod field of an Binding Rule is immutable"));
             }
             object.insert("AuthMethod".into(), auth_method);
@@ -144,54 +123,38 @@ pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops
     }
     let body = schema::normalize(schema::BINDING_RULE, &object).map_err(server_error)?;
     require_unchanged(&auth_method, ops);
-    ops.push(&Op::Grant(
-        verb,
-        AclKind::BindingRule,
-        id,
-        Grant { name: &format_uuid(&id), body: &body, ..Grant::default() },
-    ));
+    let name = &format_uuid(&id);
+    ops.push(&Op::Grant(verb, AclKind::BindingRule, id, Grant { name, body: &body, ..Grant::default() }));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
 pub fn delete_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let id = parse_uuid(request.required_name("Missing binding rule ID")?)
-        .filter(|id| state.grant(AclKind::BindingRule, id).is_some());
-    let Some(id) = id else { return Ok(WritePlan::respond("true")) };
+    let id = parse_uuid(request.required_name("Missing binding rule ID")?);
+    let Some((id, _)) = find_record(state, AclKind::BindingRule, id) else { return Ok(WritePlan::respond("true")) };
     ops.push(&Op::Grant(Verb::Delete, AclKind::BindingRule, id, Grant::default()));
     Ok(WritePlan::Commit(respond_true))
 }
 
 fn read_record(kind: AclKind, id: Option<Id>, request: &Request, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
-    let entry = id.and_then(|id| Some((id, state.grant(kind, &id)?)));
-    let (id, grant) = entry.ok_or(ApiError::new(404, ACL_NOT_FOUND))?;
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
+    let (id, grant) = find_record(state, kind, id).ok_or(ApiError::new(404, ACL_NOT_FOUND))?;
     put_record(&mut reply.body, kind, &id, &grant, &[], false);
     Ok(Progress::Done)
 }
 
 pub fn read_method(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    read_record(
-        AclKind::AuthMethod,
-        Some(method_id(request.required_name("Missing auth method name")?)),
-        request,
-        state,
-        reply,
-    )
+    let id = method_id(request.required_name("Missing auth method name")?);
+    read_record(AclKind::AuthMethod, Some(id), request, state, reply)
 }
 
 pub fn read_rule(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    read_record(
-        AclKind::BindingRule,
-        parse_uuid(request.required_name("Missing binding rule ID")?),
-        request,
-        state,
-        reply,
-    )
+    let id = parse_uuid(request.required_name("Missing binding rule ID")?);
+    read_record(AclKind::BindingRule, id, request, state, reply)
 }
 
 /// Lists the auth methods, without their `Config`.
 pub fn list_methods(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
     let mut records: Vec<_> = state.grants(AclKind::AuthMethod).collect();
     records.sort_by_key(|(_, method)| method.name);
     put_list(&mut reply.body, records, |out, (id, method)| {
@@ -202,7 +165,7 @@ pub fn list_methods(request: &Request, _: &Context<'_>, state: &State, reply: &m
 }
 
 pub fn list_rules(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
     let method = request.param("authmethod").unwrap_or_default();
     let records =
         state.grants(AclKind::BindingRule).filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));

@@ -20,11 +20,11 @@ pub struct BlockingQueries {
     notifications: IntervalTree<u32>,
     last_group_id: u32,
     /// Groups affected by changes that the current state does not include yet.
-    woken: BTreeSet<u32>,
+    woken_groups: BTreeSet<u32>,
     /// Whether a snapshot replaced the catalog after the current state was read.
     pub has_pending_reset: bool,
     /// Groups to evaluate against the current state.
-    ready: BTreeSet<u32>,
+    ready_groups: BTreeSet<u32>,
     /// Whether the current state is the first since the catalog was replaced. If so, every query gets a response.
     pub is_replaced: bool,
 }
@@ -64,11 +64,8 @@ impl BlockingQueries {
         let group = self.groups.entry(group_id).or_insert_with(|| {
             let add = |notification: Notification<'_>| {
                 let start = range_key(&notification);
-                let end = if let Notification::Tree(_) = notification {
-                    prefix_end(&start)
-                } else {
-                    [&start[..], &[0]].concat()
-                };
+                let is_prefix = matches!(notification, Notification::Tree(_));
+                let end = if is_prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
                 self.notifications.insert(&start, Some(&end), group_id)
             };
             let notifications: Vec<_> = Notification::decode_all(notifications).map(add).collect();
@@ -102,8 +99,8 @@ impl BlockingQueries {
                 self.notifications.remove(handle);
             }
         }
-        self.woken.remove(&group_id);
-        self.ready.remove(&group_id);
+        self.woken_groups.remove(&group_id);
+        self.ready_groups.remove(&group_id);
     }
 
     /// Wakes the groups that a command's changes affect. Returns whether any group is woken.
@@ -117,47 +114,43 @@ impl BlockingQueries {
                 self.wake_all();
                 return true;
             }
-            let (key, woken) = (range_key(&notification), &mut self.woken);
+            let (key, woken_groups) = (range_key(&notification), &mut self.woken_groups);
             if let Notification::Tree(_) = notification {
                 // A change to a prefix also wakes all queries under it.
                 for (handle, group_id) in self.notifications.iter() {
                     if self.notifications.range(handle).is_some_and(|(start, _)| start.starts_with(&key)) {
-                        woken.insert(*group_id);
+                        woken_groups.insert(*group_id);
                     }
                 }
             }
             self.notifications.find(&key, |_, group_id| {
-                woken.insert(*group_id);
+                woken_groups.insert(*group_id);
             });
         }
-        !self.woken.is_empty()
+        !self.woken_groups.is_empty()
     }
 
     /// Wakes all groups and discards the evaluations planned for the current state.
     pub fn wake_all(&mut self) {
-        self.woken.extend(self.groups.keys());
-        self.ready = BTreeSet::new();
+        self.woken_groups.extend(self.groups.keys());
+        self.ready_groups = BTreeSet::new();
         self.is_replaced = false;
     }
 
     /// Marks the woken groups as ready. Called when a catalog read returns, since its state includes all changes received so far.
     pub fn on_state(&mut self) {
-        self.ready.append(&mut self.woken);
+        self.ready_groups.append(&mut self.woken_groups);
         self.is_replaced |= std::mem::take(&mut self.has_pending_reset);
     }
 
     pub fn has_woken(&self) -> bool {
-        !self.woken.is_empty()
+        !self.woken_groups.is_empty()
     }
 
     /// The next group to evaluate, and its request. The request carries the lowest index of the group's members.
     pub fn next_group(&mut self) -> Option<(u32, Request)> {
-        let (group_id, group) = loop {
-            let group_id = self.ready.pop_first()?;
-            if let Some(group) = self.groups.get(&group_id) {
-                break (group_id, group);
-            }
-        };
+        let mut ready_ids = std::iter::from_fn(|| self.ready_groups.pop_first());
+        let (group_id, group) = ready_ids.find_map(|id| Some((id, self.groups.get(&id)?)))?;
         let index = group.waiters.values().min().copied().unwrap_or(0);
         Some((group_id, Request { index, ..group.request.clone() }))
     }
@@ -166,13 +159,12 @@ impl BlockingQueries {
     pub fn release(&mut self, group_id: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&group_id) else { return Vec::new() };
         let is_newer = |seen_index: u64| index.is_none_or(|index| index > seen_index);
-        let released =
-            group.waiters.iter().filter(|(_, seen_index)| is_newer(**seen_index)).map(|(conn, _)| *conn).collect();
-        group.waiters.retain(|_, seen_index| !is_newer(*seen_index));
+        let released_conns =
+            group.waiters.extract_if(.., |_, seen_index| is_newer(*seen_index)).map(|(conn, _)| conn).collect();
         if group.waiters.is_empty() {
             self.remove(group_id);
         }
-        released
+        released_conns
     }
 }
 

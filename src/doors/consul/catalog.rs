@@ -1,32 +1,17 @@
 //! `/v1/catalog/`: lists, registers and deregisters nodes and services.
 
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Node, Service};
-use quorate_realms::catalog::rules::Resource;
 use quorate_realms::catalog::tables::{NAME_MAX, TableId, key};
-use quorate_realms::catalog::topics::{Notification, Topic};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::context::Context;
 use crate::definitions::{CheckDefinition, Registrant};
-use crate::error::{ApiError, decode_error};
-use crate::json::{put_list, put_text};
-use crate::lists::ListSource;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_true};
-use crate::progress::{Progress, ReadResult, ready};
+use crate::prelude::*;
 use crate::records::{parse_fields, put_instance, put_node, put_service};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
 use crate::{coordinates, filter_fields};
 
 pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    put_list(
-        &mut reply.body,
-        [context.datacenter()].into_iter().chain(context.config.datacenters.remote_names()),
-        put_text,
-    );
+    let names = [context.datacenter()].into_iter().chain(context.config.datacenters.remote_names());
+    put_list(&mut reply.body, names, put_text);
     Ok(Progress::Done)
 }
 
@@ -61,7 +46,7 @@ pub fn matches_tags(request: &Request, service: &Service<'_>) -> bool {
 }
 
 pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(reply.block_on(request, state.topic_index(Topic::Nodes), &[Notification::Topic(Topic::Nodes as u8)]));
+    ready!(reply.block_on_topic(request, state, Topic::Nodes));
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::NODE, &source, |rows, _, record| {
@@ -74,7 +59,7 @@ pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mu
 pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let mut notifications = vec![Notification::Topic(Topic::Services as u8)];
     let mut index = state.topic_index(Topic::Services);
-    let is_filtered = request.param("filter").is_some_and(|text| !text.is_empty());
+    let is_filtered = request.non_empty_param("filter").is_some();
     if request.has_param("node-meta") || is_filtered {
         notifications.push(Notification::Topic(Topic::Nodes as u8));
         index = index.max(state.topic_index(Topic::Nodes));
@@ -181,13 +166,12 @@ pub struct ServiceParts<'a> {
 
 impl<'a> ServiceParts<'a> {
     /// Parses a service and checks its size. `name` is the JSON field that holds the service's name.
-    pub fn parse(object: &'a Map<String, Value>, name: &str) -> Result<ServiceParts<'a>, ApiError> {
+    pub fn parse(object: &'a JsonObject, name: &str) -> Result<ServiceParts<'a>, ApiError> {
         let name = schema::text(object, name).map_err(decode_error)?;
         let id = schema::text(object, "ID").map_err(decode_error)?;
-        let (tag_list, mut tags) =
-            (schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default(), Vec::new());
+        let tag_list = schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default();
         let count = tag_list.len();
-        put_list(&mut tags, tag_list, put_text);
+        let tags = to_json_text(|out| put_list(out, tag_list, put_text));
         let body = schema::normalize(schema::SERVICE, object).map_err(decode_error)?;
         if name.len().max(id.len()) > NAME_MAX || count > TAGS_MAX || tags.len() + body.len() > SERVICE_MAX {
             let text = format!(
@@ -195,7 +179,6 @@ impl<'a> ServiceParts<'a> {
             );
             return Err(ApiError::new(413, text));
         }
-        let tags = String::from_utf8(tags).expect("JSON is text");
         Ok(ServiceParts { id: if id.is_empty() { name } else { id }, name, tags, body })
     }
 
@@ -214,12 +197,7 @@ pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Writ
 }
 
 /// Handles `SkipNodeUpdate`, which keeps a known node as it is, but creates an unknown one.
-pub fn register_skipping_node_update(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    ops: &mut Ops,
-) -> WriteResult {
+pub fn register_keeping_node(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     if schema::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
         push_node_op(Verb::Cas, &mut object.clone(), context.datacenter(), ops)?;
@@ -228,7 +206,7 @@ pub fn register_skipping_node_update(
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn push_node_op(verb: Verb, object: &mut Map<String, Value>, datacenter: &str, ops: &mut Ops) -> Result<(), ApiError> {
+fn push_node_op(verb: Verb, object: &mut JsonObject, datacenter: &str, ops: &mut Ops) -> Result<(), ApiError> {
     object.entry("Datacenter").or_insert(datacenter.into());
     object.insert("Meta".into(), schema::get(object, "NodeMeta").clone());
     let text = |name| schema::text(object, name).map_err(decode_error);
@@ -240,7 +218,7 @@ fn push_node_op(verb: Verb, object: &mut Map<String, Value>, datacenter: &str, o
 
 /// Appends the operations that register a node, its service and its checks.
 pub fn put_registration(
-    mut object: Map<String, Value>,
+    mut object: JsonObject,
     datacenter: &str,
     registrant: Registrant,
     ops: &mut Ops,
@@ -248,12 +226,11 @@ pub fn put_registration(
     let name = schema::text(&object, "Node").map_err(decode_error)?.to_owned();
     let address = schema::text(&object, "Address").map_err(decode_error)?.to_owned();
     let skip_node_update = schema::get(&object, "SkipNodeUpdate").as_bool().unwrap_or(false);
-    let error = |text: &'static str| ApiError::new(500, text);
     if name.is_empty() {
-        return Err(error("Must provide node"));
+        return Err(server_error("Must provide node"));
     }
     if address.is_empty() && !skip_node_update {
-        return Err(error("Must provide address if SkipNodeUpdate is not set"));
+        return Err(server_error("Must provide address if SkipNodeUpdate is not set"));
     }
     if !skip_node_update {
         push_node_op(Verb::Set, &mut object, datacenter, ops)?;
@@ -261,19 +238,16 @@ pub fn put_registration(
     if let Value::Object(service) = schema::get(&object, "Service") {
         let parts = ServiceParts::parse(service, "Service")?;
         if parts.name.is_empty() {
-            return Err(error(match parts.id {
+            return Err(server_error(match parts.id {
                 "" => "Must provide service name (Service.Service)",
                 _ => "Must provide service name (Service.Service) when service ID is provided",
             }));
         }
         ops.push(&Op::Service(Verb::Set, &name, parts.record()));
     }
-    let check_list = schema::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
-    for check in std::iter::once(schema::get(&object, "Check")).chain(check_list) {
-        if let Value::Object(check) = check {
-            let parts = CheckParts::parse(check, registrant)?;
-            ops.push(&Op::Check(Verb::Set, &name, parts.record(check)?));
-        }
+    for check in schema::checks(&object) {
+        let parts = CheckParts::parse(check, registrant)?;
+        ops.push(&Op::Check(Verb::Set, &name, parts.record(check)?));
     }
     Ok(())
 }
@@ -285,7 +259,7 @@ pub struct CheckParts {
 }
 
 impl CheckParts {
-    pub fn parse(object: &Map<String, Value>, registrant: Registrant) -> Result<CheckParts, ApiError> {
+    pub fn parse(object: &JsonObject, registrant: Registrant) -> Result<CheckParts, ApiError> {
         let definition = CheckDefinition::from_catalog_check(object);
         // Never treat a script check from the catalog API as local, because only the `/v1/agent/` routes check the permission to
         // run a script.
@@ -298,7 +272,7 @@ impl CheckParts {
         Ok(CheckParts { body: schema::normalize(schema::CHECK, &object).map_err(decode_error)?, definition })
     }
 
-    pub fn record<'a>(&'a self, object: &'a Map<String, Value>) -> Result<Check<'a>, ApiError> {
+    pub fn record<'a>(&'a self, object: &'a JsonObject) -> Result<Check<'a>, ApiError> {
         let text = |name| schema::text(object, name).map_err(decode_error);
         let (id, name, status) = (text("CheckID")?, text("Name")?, text("Status")?);
         Ok(Check {
@@ -319,7 +293,7 @@ pub fn deregister(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteRes
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let (node, service, check) = (text("Node")?, text("ServiceID")?, text("CheckID")?);
     if node.is_empty() {
-        return Err(ApiError::new(500, "Must provide node"));
+        return Err(server_error("Must provide node"));
     }
     ops.push(&match (service, check) {
         ("", "") => Op::Node(Verb::Delete, Node { name: node, ..Node::default() }),

@@ -6,10 +6,11 @@ use quorate_base::Nanos;
 use quorate_door::jwt::{ALGORITHMS, Token, public_key};
 use quorate_wire::filter::FieldType::{Map as MapOf, StringList, Text};
 use quorate_wire::filter::{Fields, Filter};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::identities::is_valid_identity;
-use crate::schema::{self, string_list, text};
+use crate::json::JsonObject;
+use crate::schema::{self, as_list, string_list, text};
 
 /// A login may try each key, so their number is limited.
 const KEYS_MAX: usize = 8;
@@ -24,8 +25,8 @@ pub struct Verifier {
     issuer: String,
     audiences: Vec<String>,
     /// Maps each claim to the name by which binding rules refer to it.
-    claim_mappings: Map<String, Value>,
-    list_claim_mappings: Map<String, Value>,
+    claim_mappings: JsonObject,
+    list_claim_mappings: JsonObject,
     /// `ExpirationLeeway`, `NotBeforeLeeway` and `ClockSkewLeeway`, in seconds. The first two supply defaults for missing `exp`
     /// and `nbf` claims.
     leeways: [f64; 3],
@@ -43,11 +44,10 @@ fn format_scalar(claim: &Value) -> Option<String> {
 }
 
 impl Verifier {
-    pub fn new(method: &Map<String, Value>) -> Result<Verifier, String> {
+    pub fn new(method: &JsonObject) -> Result<Verifier, String> {
         let config = schema::get(method, "Config").as_object().ok_or("Config is missing")?;
-        let list = |name| {
-            string_list(config, name).map(|items| items.into_iter().flatten().map(str::to_owned).collect::<Vec<_>>())
-        };
+        let list =
+            |name| string_list(config, name).map(|items| Vec::from_iter(items.into_iter().flatten().map(String::from)));
         if !text(config, "JWKSURL")?.is_empty() || !text(config, "OIDCDiscoveryURL")?.is_empty() {
             return Err("this server does not fetch keys; put them into JWTValidationPubKeys".into());
         }
@@ -98,25 +98,25 @@ impl Verifier {
         let [issued_at, not_before, expires_at] =
             ["iat", "nbf", "exp"].map(|name| claims[name].as_f64().filter(|time| *time != 0.0));
         let [expiry_leeway, not_before_leeway, skew] = self.leeways;
-        let latest = issued_at.into_iter().chain(not_before).reduce(f64::max);
+        let latest_time = issued_at.into_iter().chain(not_before).reduce(f64::max);
         let expires_at = expires_at
-            .or(latest.map(|time| time + expiry_leeway))
+            .or(latest_time.map(|time| time + expiry_leeway))
             .ok_or("no issue time, notbefore, or expiration time encoded in token")?;
         let not_before = not_before.or(issued_at).unwrap_or(expires_at - not_before_leeway);
-        let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
-        let mut audiences = audiences.iter().filter_map(Value::as_str).peekable();
+        let mut audiences = as_list(&claims["aud"]).iter().filter_map(Value::as_str).peekable();
         // A token with an `aud` claim is valid only if the claim matches a bound audience.
         let has_no_audience = self.audiences.is_empty() && audiences.peek().is_none();
-        match () {
-            () if !self.issuer.is_empty() && claims["iss"] != self.issuer => Err("invalid issuer claim (iss)"),
-            () if now + skew < not_before.max(issued_at.unwrap_or(0.0)) => Err("token not valid yet (nbf)"),
-            () if now - skew > expires_at => Err("token is expired (exp)"),
-            () if has_no_audience
-                || audiences.any(|audience| self.audiences.iter().any(|expected| expected == audience)) =>
-            {
-                Ok(())
-            }
-            () => Err("aud claim does not match any bound audience"),
+        let is_bound = |audience: &str| self.audiences.iter().any(|expected| expected == audience);
+        if !self.issuer.is_empty() && claims["iss"] != self.issuer {
+            Err("invalid issuer claim (iss)")
+        } else if now + skew < not_before.max(issued_at.unwrap_or(0.0)) {
+            Err("token not valid yet (nbf)")
+        } else if now - skew > expires_at {
+            Err("token is expired (exp)")
+        } else if has_no_audience || audiences.any(is_bound) {
+            Ok(())
+        } else {
+            Err("aud claim does not match any bound audience")
         }
     }
 
@@ -126,19 +126,17 @@ impl Verifier {
             if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }.filter(|claim| !claim.is_null())
         };
         let conversion_error = |name: &str| format!("error converting claim '{name}' to string");
-        let mut mapped = json!({"value": {}, "list": {}});
+        let mut mapped_claims = json!({"value": {}, "list": {}});
         for (name, target) in &self.claim_mappings {
             let value = find(name).map_or(Some(String::new()), format_scalar).ok_or_else(|| conversion_error(name))?;
-            mapped["value"][target.as_str().unwrap_or_default()] = value.into();
+            mapped_claims["value"][target.as_str().unwrap_or_default()] = value.into();
         }
         for (name, target) in &self.list_claim_mappings {
-            let items =
-                find(name).map_or(&[][..], |claim| claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice));
-            let items: Vec<String> =
-                items.iter().map(format_scalar).collect::<Option<_>>().ok_or_else(|| conversion_error(name))?;
-            mapped["list"][target.as_str().unwrap_or_default()] = items.into();
+            let items: Option<Vec<String>> = find(name).into_iter().flat_map(as_list).map(format_scalar).collect();
+            let items = items.ok_or_else(|| conversion_error(name))?;
+            mapped_claims["list"][target.as_str().unwrap_or_default()] = items.into();
         }
-        Ok(mapped)
+        Ok(mapped_claims)
     }
 }
 
@@ -151,7 +149,7 @@ pub struct BindingRule<'a> {
 }
 
 impl<'a> BindingRule<'a> {
-    pub fn new(rule: &'a Map<String, Value>) -> Result<BindingRule<'a>, String> {
+    pub fn new(rule: &'a JsonObject) -> Result<BindingRule<'a>, String> {
         let (selector, kind, name) = (text(rule, "Selector")?, text(rule, "BindType")?, text(rule, "BindName")?);
         let selector = (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
         let selector = selector.map_err(|error| format!("Selector is invalid: {error}"))?;
@@ -164,25 +162,22 @@ impl<'a> BindingRule<'a> {
 
     /// Checks that `BindName` refers only to claims that the auth method maps.
     pub fn validate(&self, verifier: &Verifier) -> Result<(), String> {
-        let values: Map<_, _> = verifier
-            .claim_mappings
-            .values()
-            .filter_map(|target| Some((target.as_str()?.into(), "fake".into())))
-            .collect();
+        let targets = verifier.claim_mappings.values().filter_map(Value::as_str);
+        let values: JsonObject = targets.map(|target| (target.into(), "fake".into())).collect();
         self.render_name(&json!({ "value": values })).map(drop)
     }
 
-    pub fn matches(&self, mapped: &Value) -> bool {
-        self.selector.as_ref().is_none_or(|selector| selector.matches(mapped))
+    pub fn matches(&self, mapped_claims: &Value) -> bool {
+        self.selector.as_ref().is_none_or(|selector| selector.matches(mapped_claims))
     }
 
     /// Expands each `${value.NAME}` in `BindName`. As in Consul, the values are converted to lower case.
-    pub fn render_name(&self, mapped: &Value) -> Result<String, String> {
+    pub fn render_name(&self, mapped_claims: &Value) -> Result<String, String> {
         let mut parts = self.name.split("${");
         let mut name = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let substitution = part.split_once('}').and_then(|(variable, rest)| {
-                Some((mapped["value"].get(variable.trim().strip_prefix("value.")?)?.as_str()?, rest))
+                Some((mapped_claims["value"].get(variable.trim().strip_prefix("value.")?)?.as_str()?, rest))
             });
             let (value, rest) =
                 substitution.ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
@@ -191,11 +186,9 @@ impl<'a> BindingRule<'a> {
                 break;
             }
         }
-        let is_valid = is_valid_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() });
-        if is_valid {
-            Ok(name)
-        } else {
-            Err(format!("invalid BindName: {name:?} is not a valid name of a {}", self.kind))
+        if !is_valid_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() }) {
+            return Err(format!("invalid BindName: {name:?} is not a valid name of a {}", self.kind));
         }
+        Ok(name)
     }
 }

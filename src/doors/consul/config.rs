@@ -8,10 +8,10 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_door::probe::{Cidr, Probe};
 use quorate_door::{ConnectionCounts, NodeMetrics};
-use serde_json::{Map, Value};
 
 use crate::datacenters::Datacenters;
 use crate::inbox::ProbeInbox;
+use crate::json::JsonObject;
 use crate::secrets::Secrets;
 
 /// The Consul release that this door is compatible with.
@@ -23,7 +23,7 @@ pub struct Config {
     pub name: Option<String>,
     /// The id of this server's node. The default is derived from the cluster's id.
     pub node_id: Option<String>,
-    pub node_meta: Map<String, Value>,
+    pub node_meta: JsonObject,
     pub datacenters: Datacenters,
     /// The port of this server's DNS door, or 0. It is advertised to client agents.
     pub dns_port: u16,

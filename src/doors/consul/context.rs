@@ -35,6 +35,11 @@ impl<'a> Context<'a> {
         Ok(Context { caller, authorizer: state.authorizer(caller).map_err(|error| ApiError::new(403, error))?, ..self })
     }
 
+    /// The Unix time in milliseconds, or 0 if the door has no clock.
+    pub fn wall_ms(&self) -> u64 {
+        self.config.hooks.map_or(0, |hooks| (hooks.wall_ms)())
+    }
+
     /// Whether the caller may read the named resource. A denial is recorded, so that the response can report hidden rows.
     pub fn can_read(&self, resource: Resource, name: impl AsRef<[u8]>) -> bool {
         self.authorizer.can_read(resource, name.as_ref())

@@ -1,28 +1,17 @@
 //! `/v1/coordinate/`: network coordinates, which estimate round-trip times between nodes. The `near` parameter sorts by them.
 
-use quorate_realms::catalog::ops::Op;
+use quorate_realms::catalog::SERVER_SERVICE;
 use quorate_realms::catalog::records::Coordinate;
-use quorate_realms::catalog::rules::{Access, Resource};
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::topics::{Notification, Topic};
-use quorate_realms::catalog::{SERVER_SERVICE, State};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::context::Context;
-use crate::error::{ApiError, decode_error};
-use crate::json::{ObjectWriter, put_list};
-use crate::lists::ListSource;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
-use crate::progress::{Progress, ReadResult, ready};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
+use crate::prelude::*;
 
 /// The number of dimensions that Consul's agents use.
 const DIMENSIONS: usize = 8;
 
 /// A Vivaldi coordinate. The height models the latency of the node's access link.
-struct Point {
+pub struct Point {
     vec: Vec<f64>,
     error: f64,
     adjustment: f64,
@@ -30,24 +19,26 @@ struct Point {
 }
 
 impl Point {
-    fn parse(coord: &Map<String, Value>) -> Option<Point> {
+    fn parse(coord: &JsonObject) -> Option<Point> {
         let number = |name| schema::get(coord, name).as_f64().unwrap_or(0.0);
         let vec = schema::get(coord, "Vec").as_array()?.iter().map(Value::as_f64).collect::<Option<_>>()?;
         let point = Point { vec, error: number("Error"), adjustment: number("Adjustment"), height: number("Height") };
         (point.vec.len() == DIMENSIONS).then_some(point)
     }
 
-    fn for_node(state: &State, node: &str) -> Option<Point> {
-        let fields = super::records::parse_fields(state.coordinate(node)?.body);
+    /// Returns `None` if the node has no coordinate.
+    pub fn for_node(state: &State, node: &str) -> Option<Point> {
+        let fields = crate::records::parse_fields(state.coordinate(node)?.body);
         Point::parse(fields.get("Coord")?.as_object()?)
     }
 
-    /// The estimated round-trip time in seconds.
-    fn distance(&self, other: &Point) -> f64 {
+    /// The estimated round-trip time to a node in seconds. The result is infinite if the node has no coordinate.
+    pub fn distance(&self, state: &State, node: &str) -> f64 {
+        let Some(other) = Point::for_node(state, node) else { return f64::INFINITY };
         let squares: f64 = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
         let raw_distance = squares.sqrt() + self.height + other.height;
-        let adjusted = raw_distance + self.adjustment + other.adjustment;
-        if adjusted > 0.0 { adjusted } else { raw_distance }
+        let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
+        if adjusted_distance > 0.0 { adjusted_distance } else { raw_distance }
     }
 
     fn write_json(&self, out: &mut Vec<u8>) {
@@ -65,20 +56,6 @@ fn put_float(out: &mut Vec<u8>, number: f64) {
     out.extend_from_slice(if is_decimal { format!("{number}") } else { format!("{number:e}") }.as_bytes());
 }
 
-/// The point from which distances are measured.
-pub struct DistanceOrigin(Point);
-
-impl DistanceOrigin {
-    /// Returns `None` if the node has no coordinate.
-    pub fn new(state: &State, node: &str) -> Option<DistanceOrigin> {
-        Point::for_node(state, node).map(DistanceOrigin)
-    }
-
-    pub fn distance(&self, state: &State, node: &str) -> f64 {
-        Point::for_node(state, node).map_or(f64::INFINITY, |point| self.0.distance(&point))
-    }
-}
-
 /// Sorts the list by distance from the node in the `near` parameter. `_agent` means the client's host.
 pub fn sort_by_distance(
     request: &Request,
@@ -87,16 +64,12 @@ pub fn sort_by_distance(
     source: &ListSource<'_>,
     reply: &mut Reply,
 ) -> Progress {
-    let Some(mut node) = request.param("near").filter(|node| !node.is_empty()) else { return Progress::Done };
+    let Some(mut node) = request.non_empty_param("near") else { return Progress::Done };
     if node == "_agent" {
         node = context.host(request, state).name.into();
     }
-    let Some(origin) = DistanceOrigin::new(state, &node) else { return Progress::Done };
+    let Some(origin) = Point::for_node(state, &node) else { return Progress::Done };
     reply.sort(source, |key| Some((origin.distance(state, source.node_name(key)), 0)))
-}
-
-fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
-    reply.block_on(request, state.topic_index(Topic::Coordinates), &[Notification::Topic(Topic::Coordinates as u8)])
 }
 
 fn write_json(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
@@ -112,7 +85,7 @@ fn is_default_segment(request: &Request) -> bool {
 }
 
 pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Coordinates));
     reply.list(request, &[], &ListSource::by_names(state, TableId::Coordinates, &[]), |rows, _, record| {
         let coordinate = Coordinate::open(record)
             .filter(|coordinate| is_default_segment(request) && context.can_read(Resource::Node, coordinate.node));
@@ -123,7 +96,7 @@ pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mu
 pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing node name")?;
     context.require(Resource::Node, Access::ToRead, state.stored_name(name))?;
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Coordinates));
     match state.coordinate(name).filter(|_| is_default_segment(request)) {
         Some(coordinate) => put_list(&mut reply.body, [coordinate], |out, coordinate| write_json(out, &coordinate)),
         None => reply.status = 404,
@@ -150,13 +123,11 @@ pub fn update(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult 
 }
 
 /// Appends the operation that updates a node's coordinate.
-pub fn put_coordinate(object: &Map<String, Value>, ops: &mut Ops) -> Result<(), ApiError> {
+pub fn put_coordinate(object: &JsonObject, ops: &mut Ops) -> Result<(), ApiError> {
     let node = schema::text(object, "Node").map_err(decode_error)?;
     let point = schema::get(object, "Coord").as_object().and_then(Point::parse);
-    let point = point.ok_or_else(|| ApiError::new(500, "incompatible coordinate"))?;
-    let mut body = br#""Segment":"","Coord":"#.to_vec();
-    point.write_json(&mut body);
-    let body = std::str::from_utf8(&body).expect("JSON is text");
+    let point = point.ok_or_else(|| server_error("incompatible coordinate"))?;
+    let body = &format!(r#""Segment":"","Coord":{}"#, to_json_text(|out| point.write_json(out)));
     ops.push(&Op::SetCoordinate(Coordinate { node, body, ..Coordinate::default() }));
     Ok(())
 }

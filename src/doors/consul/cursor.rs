@@ -21,8 +21,9 @@ pub struct ListCursor {
     pub tags: BTreeMap<String, BTreeSet<String>>,
     /// The largest index that `Reply::scan_max_index` has found so far.
     pub max_index: u64,
+    /// Whether that scan has found a record that the caller may read.
     pub has_visible: bool,
-    pub is_measured: bool,
+    pub is_scan_complete: bool,
     /// The records in output order, if that differs from the table's order. See `Reply::sort`.
     pub sorted_rows: Vec<SortedRow>,
     pub is_sorted: bool,
@@ -61,7 +62,9 @@ pub struct ArchiveCursor {
     /// The current table. `next_key` is the next key in it.
     pub table: usize,
     pub next_key: Vec<u8>,
+    /// Whether the first pass, which computes `size`, has finished.
     pub is_measured: bool,
+    /// The size of `state.bin` in bytes.
     pub size: u64,
     pub hasher: Context,
     pub checksums: String,
@@ -81,11 +84,5 @@ impl Default for ArchiveCursor {
             gzip: GzipStream::default(),
             compressor: Compressor::default(),
         }
-    }
-}
-
-impl std::fmt::Debug for ArchiveCursor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "an archive at table {}", self.table)
     }
 }

@@ -72,7 +72,7 @@ pub enum ParseError {
 
 /// Validates a datacenter's name, and returns it in lower case.
 pub fn parse_name(text: &str) -> Result<String, ParseError> {
-    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let is_valid = !text.is_empty() && crate::schema::has_simple_chars(text);
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| ParseError::Name(text.into()))
 }
 
@@ -135,8 +135,8 @@ impl Datacenters {
     /// Parses the list of datacenters. `entries` has one `NAME=ADDRESS` for each server. Entries for the local datacenter are
     /// ignored, so that all datacenters can share one list.
     pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, ParseError> {
-        let (local_name, mut remotes) =
-            (parse_name(local_name.unwrap_or(DEFAULT_NAME))?, Vec::<RemoteDatacenter>::new());
+        let local_name = parse_name(local_name.unwrap_or(DEFAULT_NAME))?;
+        let mut remotes = Vec::<RemoteDatacenter>::new();
         for entry in entries {
             let (datacenter, address) = entry.split_once('=').ok_or_else(|| ParseError::Entry(entry.clone()))?;
             let (name, https_address) = (parse_name(datacenter)?, address.strip_prefix("https://"));
@@ -148,11 +148,7 @@ impl Datacenters {
             match remotes.iter_mut().find(|remote| remote.name == name) {
                 Some(remote) => remote.servers.push(server),
                 None if name == local_name => {}
-                None => remotes.push(RemoteDatacenter {
-                    name,
-                    servers: vec![server],
-                    preferred_server: AtomicUsize::new(0),
-                }),
+                None => remotes.push(RemoteDatacenter { name, servers: vec![server], preferred_server: 0.into() }),
             }
         }
         Ok(Datacenters { local_name, remotes: remotes.into_iter().map(Arc::new).collect(), ..Datacenters::default() })
@@ -164,14 +160,8 @@ impl Datacenters {
     }
 
     /// Builds a request. `request_line` is its method and target. Returns `None` if the datacenter is unknown.
-    pub fn build_call(
-        &self,
-        datacenter: &str,
-        request_line: &str,
-        headers: &[(&str, &str)],
-        body: &[u8],
-    ) -> Option<Call> {
-        let datacenter = self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(datacenter))?.clone();
+    pub fn build_call(&self, name: &str, request_line: &str, headers: &[(&str, &str)], body: &[u8]) -> Option<Call> {
+        let datacenter = self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(name))?.clone();
         let mut bytes =
             format!("{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", datacenter.name).into_bytes();
         put_header(&mut bytes, FORWARDED_HEADER, self.local_name.as_bytes());
@@ -186,7 +176,7 @@ impl Datacenters {
     }
 
     /// Starts the calls. If the client has used up its share of the slots, the handle completes immediately without a response.
-    /// Shares are per token, and anonymous clients count as one token. Only the remote datacenter can verify a token, so each
+    /// Each token has a share, and anonymous clients count as one token. Only the remote datacenter can verify a token, so each
     /// client address is limited too.
     pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
         let handle = CallHandle { response: Arc::default(), started_at: now };
@@ -204,13 +194,8 @@ impl Datacenters {
                 _slot,
             };
             let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-            probe(Probe {
-                protocol: Box::new(runner),
-                timeout: POLL_INTERVAL,
-                policy,
-                cancel: None,
-                on_done: Box::new(|_, _| {}),
-            });
+            let on_done = Box::new(|_: &'static str, _: String| {});
+            probe(Probe { protocol: Box::new(runner), timeout: POLL_INTERVAL, policy, cancel: None, on_done });
         }
         handle
     }
@@ -267,13 +252,8 @@ impl CallRunner {
         let mut headers = Vec::new();
         response.headers().put_end_to_end(&mut headers, &[]);
         let json = self.calls.validator.and_then(|_| serde_json::from_slice(&response.body).ok()).unwrap_or_default();
-        Some(RemoteResponse {
-            status: response.status,
-            headers,
-            body: response.body.into_owned(),
-            json,
-            _charge: self.charge.take(),
-        })
+        let (status, body) = (response.status, response.body.into_owned());
+        Some(RemoteResponse { status, headers, body, json, _charge: self.charge.take() })
     }
 }
 

@@ -1,8 +1,9 @@
 //! Parses check definitions. Either a client refreshes a check within its TTL, or a server probes it.
 
 use quorate_base::Nanos;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
+use crate::json::JsonObject;
 use crate::schema::{self, format_duration, parse_duration};
 
 /// The maximum stored size of a check's output, in bytes.
@@ -68,7 +69,7 @@ pub struct Registrant {
 
 impl CheckDefinition {
     /// Parses and validates a definition. Errors use Consul's wording where possible.
-    pub fn parse(object: &Map<String, Value>) -> Result<CheckDefinition, String> {
+    pub fn parse(object: &JsonObject) -> Result<CheckDefinition, String> {
         let duration = |name| {
             let value = schema::get(object, name);
             parse_duration(value).map(|duration| duration.0).ok_or_else(|| format!("time: invalid duration {value}"))
@@ -129,15 +130,15 @@ impl CheckDefinition {
         self
     }
 
-    /// Parses the definition of a check registered through the catalog. Without a valid one, clients set the status themselves.
-    pub fn from_catalog_check(check: &Map<String, Value>) -> CheckDefinition {
+    /// Parses the definition of a check registered through the catalog. If it is invalid, the check is not probed.
+    pub fn from_catalog_check(check: &JsonObject) -> CheckDefinition {
         let definition = schema::get(check, "Definition").as_object();
         definition.and_then(|definition| CheckDefinition::parse(definition).ok()).unwrap_or_default()
     }
 }
 
 /// Normalizes the probe's settings, which the agent and catalog endpoints spell differently.
-fn probe_settings(object: &Map<String, Value>, kind: &str, interval: u64) -> Result<String, String> {
+fn probe_settings(object: &JsonObject, kind: &str, interval: u64) -> Result<String, String> {
     let mut object = object.clone();
     object.insert("Kind".into(), kind.into());
     if interval > 0 {
@@ -157,7 +158,7 @@ mod tests {
     use super::*;
 
     fn parse(json: &str) -> Result<CheckDefinition, String> {
-        CheckDefinition::parse(serde_json::from_str::<Value>(json).unwrap().as_object().unwrap())
+        CheckDefinition::parse(&serde_json::from_str(json).unwrap())
     }
 
     #[test]

@@ -9,20 +9,17 @@ use quorate_door::{
     ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
     TlsMode, Usage,
 };
-use quorate_realms::catalog as realm;
-use quorate_realms::catalog::ops::{ABORT_RESTORE, STAGE_RESTORE};
-use quorate_realms::catalog::restore::encode_stage_restore;
 use quorate_realms::catalog::{QUERY_AND_WATCH, State};
 use quorate_state::RealmId;
 
 use crate::blocking_queries::SharedResult;
 use crate::config::Config;
 use crate::edge::EdgeState;
-use crate::error::{ApiError, LEADERSHIP_LOST};
+use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::long_response::LongResponse;
 use crate::ops::{
-    self, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS,
-    catalog_write,
+    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS,
+    abort_restore, read_catalog, write_ops,
 };
 use crate::probes::Maintainer;
 use crate::progress::Progress;
@@ -74,14 +71,12 @@ impl Consul {
     fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
         if !self.is_reading && self.edge.blocking_queries.has_woken() {
             self.is_reading = true;
-            sessions.with_door_context(|cx| {
-                cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_AND_WATCH))
-            });
+            sessions.with_door_context(|cx| read_catalog(cx, Consistency::Local, 0, QUERY_AND_WATCH));
         }
     }
 
     /// Responds to woken blocking queries until the turn's budget runs out.
-    fn serve_woken(&mut self, sessions: &mut impl SessionAccess<Session>) {
+    fn serve_woken_queries(&mut self, sessions: &mut impl SessionAccess<Session>) {
         loop {
             while let Some(Delivery { group, result, mut recipients }) = self.delivery.take() {
                 let Some(conn) = recipients.pop() else { break };
@@ -111,7 +106,7 @@ impl Consul {
     /// Runs a group's handler for one step. Once the response is ready, starts delivering it.
     fn step_group(&mut self, group: u32, mut long_response: LongResponse, sessions: &mut impl SessionAccess<Session>) {
         sessions.with_door_context(|cx| {
-            // This checks permissions again: they may have been revoked during the wait.
+            // `step` checks the permissions again, because they may have been revoked during the wait.
             let outcome = long_response.step(&self.edge.config, cx.cluster_view());
             cx.spend(std::mem::take(&mut long_response.reply.work));
             match &outcome {
@@ -123,24 +118,17 @@ impl Consul {
                 }
                 _ => {}
             }
-            let recipients = self
-                .edge
-                .blocking_queries
-                .release(group, long_response.reply.index().filter(|_| !self.edge.blocking_queries.is_replaced));
+            let queries = &mut self.edge.blocking_queries;
+            let recipients = queries.release(group, long_response.reply.index().filter(|_| !queries.is_replaced));
             let result = match outcome {
                 Ok(Progress::Continue) => SharedResult::State(long_response.request, long_response.state),
                 outcome => {
                     if let Err(error) = outcome {
                         long_response.reply.set_error(error);
                     }
-                    let (mut response, status) = (
-                        Vec::new(),
-                        NodeStatus {
-                            cluster_view: cx.cluster_view(),
-                            now: cx.now,
-                            acl_mode: self.edge.config.acl_mode,
-                        },
-                    );
+                    let acl_mode = self.edge.config.acl_mode;
+                    let status = NodeStatus { cluster_view: cx.cluster_view(), now: cx.now, acl_mode };
+                    let mut response = Vec::new();
                     long_response.reply.write(&long_response.request, status, &mut self.edge.compressor, &mut response);
                     SharedResult::Response(response.into())
                 }
@@ -171,8 +159,8 @@ impl Door for Consul {
     ];
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
-        let (count, limit) =
-            (self.edge.config.connection_counts.increment(from.ip()), self.edge.config.per_address_max);
+        let count = self.edge.config.connection_counts.increment(from.ip());
+        let limit = self.edge.config.per_address_max;
         let mut session = Session::new(from.ip(), self.edge.config.acl_mode);
         if limit > 0 && count > limit {
             session.reject_and_close(cx, &ApiError::unrouted(429, TOO_MANY_CONNECTIONS));
@@ -193,7 +181,7 @@ impl Door for Consul {
     }
 
     fn client_info(&self, session: &Session, _conn: ConnId) -> ClientInfo {
-        ClientInfo { watches: usize::from(session.is_blocked()), ..ClientInfo::default() }
+        ClientInfo { watches: usize::from(session.group().is_some()), ..ClientInfo::default() }
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
@@ -251,13 +239,13 @@ impl Door for Consul {
             (TOKEN_RENEWALS, _) => self.edge.renewals.on_outcome(outcome, |conn, reply| {
                 sessions.with_session(conn, |session, cx| match reply {
                     Some(reply) => session.on_renewed(cx, &reply),
-                    None => session.reject(cx, &ApiError::new(500, LEADERSHIP_LOST)),
+                    None => session.reject(cx, &server_error(LEADERSHIP_LOST)),
                 });
             }),
             (TOKEN_REGISTRATION, Some(maintainer)) => maintainer.on_registered(),
             (TOKEN_LEAVE, Some(maintainer)) => maintainer.stop(&self.edge.config),
             (TOKEN_PROBE_RESULTS, Some(maintainer)) => {
-                let is_applied = |reply| ops::ApplyResult::decode(reply).is_ok();
+                let is_applied = |reply| ApplyResult::decode(reply).is_ok();
                 maintainer.on_results_written(matches!(outcome, Outcome::Done { reply, .. } if is_applied(reply)));
             }
             _ => {}
@@ -276,9 +264,7 @@ impl Door for Consul {
         if realm == RealmId::Catalog
             && let Some(payload) = self.edge.refreshes.take_payload(timer)
         {
-            sessions.with_door_context(|cx| {
-                cx.write(&catalog_write(realm::ops::WRITE), TOKEN_REFRESH, |out| out.extend_from_slice(&payload));
-            });
+            sessions.with_door_context(|cx| write_ops(cx, TOKEN_REFRESH, &payload));
         }
     }
 
@@ -291,11 +277,8 @@ impl Door for Consul {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.state.is_some()
-            || self.delivery.is_some()
-            || !self.edge.long_responses.is_empty()
-            || !self.aborted_uploads.is_empty()
-        {
+        let is_delivering = self.state.is_some() || self.delivery.is_some();
+        if is_delivering || !self.edge.long_responses.is_empty() || !self.aborted_uploads.is_empty() {
             return Nanos(0);
         }
         let maintainer =
@@ -316,17 +299,15 @@ impl Door for Consul {
             }
         }
         for id in self.aborted_uploads.drain(..) {
-            sessions.with_door_context(|cx| {
-                cx.write(&catalog_write(STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ABORT_RESTORE, &[]));
-            });
+            sessions.with_door_context(|cx| abort_restore(cx, id));
         }
         self.continue_long_responses(sessions);
-        if let Some(maintainer) =
-            self.maintainer.as_mut().filter(|maintainer| maintainer.deadline(&self.edge.config) <= now)
+        if let Some(maintainer) = &mut self.maintainer
+            && maintainer.deadline(&self.edge.config) <= now
         {
             maintainer.on_deadline(now, &self.edge.config, sessions);
         }
-        self.serve_woken(sessions);
+        self.serve_woken_queries(sessions);
         if self.state.is_none() {
             self.read_state(sessions);
         }

@@ -7,7 +7,7 @@ use quorate_wire::http1;
 
 use crate::config::AclMode;
 
-pub const TEXT: &str = "text/plain; charset=utf-8";
+pub const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 
 /// The error for a write that may or may not have been committed.
 pub const LEADERSHIP_LOST: &str = "leadership lost while committing log";
@@ -40,13 +40,13 @@ impl ApiError {
         ApiError { header, ..ApiError::new(400, text) }
     }
 
-    pub fn options(allowed: String) -> ApiError {
-        ApiError { header: Some(("Allow", allowed)), ..ApiError::new(200, "") }
+    pub fn options(allowed_methods: String) -> ApiError {
+        ApiError { header: Some(("Allow", allowed_methods)), ..ApiError::new(200, "") }
     }
 
-    pub fn method_not_allowed(method: &str, allowed: String) -> ApiError {
+    pub fn method_not_allowed(method: &str, allowed_methods: String) -> ApiError {
         let text = format!("method {method} not allowed");
-        ApiError { header: Some(("Allow", allowed)), ..ApiError::new(405, text) }
+        ApiError { header: Some(("Allow", allowed_methods)), ..ApiError::new(405, text) }
     }
 
     /// Redirects the client to the canonical form of its path.
@@ -55,15 +55,16 @@ impl ApiError {
         if !query.is_empty() {
             location = format!("{location}?{query}");
         }
-        let escaped = location.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
-        let text = format!("<a href=\"{escaped}\">Temporary Redirect</a>.\n\n").into();
+        let escaped_location =
+            location.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
+        let text = format!("<a href=\"{escaped_location}\">Temporary Redirect</a>.\n\n").into();
         ApiError { text, header: Some(("Location", location)), ..ApiError::unrouted(307, "") }
     }
 
     pub fn write(&self, acl_mode: AclMode, out: &mut Vec<u8>) {
         http1::put_status(out, self.status);
         if !self.text.is_empty() {
-            let content_type = if self.status == 307 { "text/html; charset=utf-8" } else { TEXT };
+            let content_type = if self.status == 307 { "text/html; charset=utf-8" } else { PLAIN_TEXT };
             http1::put_header(out, "Content-Type", content_type.as_bytes());
         }
         if !self.is_unrouted {
@@ -90,7 +91,11 @@ pub fn server_error(message: impl Display) -> ApiError {
     ApiError::new(500, message.to_string())
 }
 
-/// Creates the error with status 400 for a request body that does not match its schema.
+pub fn bad_request(message: impl Display) -> ApiError {
+    ApiError::new(400, message.to_string())
+}
+
+/// Creates the error for a request body that does not match its schema.
 pub fn decode_error(message: impl Display) -> ApiError {
-    ApiError::new(400, format!("Request decode failed: {message}"))
+    bad_request(format!("Request decode failed: {message}"))
 }

@@ -1,22 +1,14 @@
 //! `/v1/event/`: user events. They are replicated through the log, so all hosts see all events in the same order.
 
 use quorate_base::work;
-use quorate_realms::catalog::ops::Op;
+use quorate_realms::catalog::format_uuid;
 use quorate_realms::catalog::records::{Event, Id};
-use quorate_realms::catalog::rules::Resource;
-use quorate_realms::catalog::topics::{Notification, Topic};
-use quorate_realms::catalog::{State, format_uuid};
 use quorate_wire::pattern;
 
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::json::{ObjectWriter, put_base64, put_list};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
-use crate::progress::{Progress, ReadResult, ready};
-use crate::reply::Reply;
-use crate::request::Request;
+use crate::json::put_base64;
+use crate::prelude::*;
 
-/// The maximum size of an event's name, payload and filters. This is the limit of Consul's gossip.
+/// The maximum size of an event's name, payload and filters. Consul's gossip has the same limit.
 const EVENT_MAX: usize = 512;
 /// The maximum work that one list request may spend on evaluating event filters.
 const WORK_MAX: usize = 32 * work::TURN_BUDGET;
@@ -40,24 +32,21 @@ fn with_event<T>(request: &Request, id: &Id, f: impl FnOnce(&Event<'_>) -> T) ->
     let name = request.required_name("Missing name")?;
     let [node, service, tag] = ["node", "service", "tag"].map(|name| request.param(name).unwrap_or_default());
     if !tag.is_empty() && service.is_empty() {
-        return Err(ApiError::new(400, "Cannot provide tag filter without service filter"));
+        return Err(bad_request("Cannot provide tag filter without service filter"));
     }
     let size = name.len() + request.body.len() + node.len() + service.len() + tag.len();
     if size > EVENT_MAX {
         let text = format!(
             "error broadcasting event: user event exceeds configured limit of {EVENT_MAX} bytes before encoding"
         );
-        return Err(ApiError::new(500, text));
+        return Err(server_error(text));
     }
     for (kind, text) in [("node", &node), ("service", &service), ("tag", &tag)] {
-        pattern::compile(text).map_err(|error| ApiError::new(500, format!("Invalid {kind} filter: {error}")))?;
+        pattern::compile(text).map_err(|error| server_error(format!("Invalid {kind} filter: {error}")))?;
     }
-    let mut body = br#""Payload":"#.to_vec();
-    match request.body.is_empty() {
-        true => body.extend_from_slice(b"null"),
-        false => put_base64(&mut body, &request.body),
-    }
-    let body = std::str::from_utf8(&body).expect("JSON is text");
+    let payload =
+        if request.body.is_empty() { "null".into() } else { to_json_text(|out| put_base64(out, &request.body)) };
+    let body = &format!(r#""Payload":{payload}"#);
     let event = Event { id, name, node: &node, service: &service, tag: &tag, body, ..Event::default() };
     Ok(f(&event))
 }
@@ -68,21 +57,15 @@ pub fn fire(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     Ok(WritePlan::Commit(respond_fired))
 }
 
-fn respond_fired(request: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("")?;
-    let id = applied.body.last_chunk().copied().unwrap_or_default();
+fn respond_fired(request: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("")?;
+    let id = result.body.last_chunk().copied().unwrap_or_default();
     let _ = with_event(request, &id, |event| put_event(&mut reply.body, event, 0));
     Ok(())
 }
 
-/// Whether the event's filters match the client's node and one of that node's services.
-fn matches_host(
-    event: &Event<'_>,
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    work_done: &mut usize,
-) -> bool {
+/// Whether the event's filters match the client's node and one of that node's services. Adds the work done to `cost`.
+fn matches_host(event: &Event<'_>, request: &Request, context: &Context<'_>, state: &State, cost: &mut usize) -> bool {
     if event.node.is_empty() && event.service.is_empty() {
         return true;
     }
@@ -95,12 +78,12 @@ fn matches_host(
     is_match(event.node, &host.name)
         && (event.service.is_empty()
             || state.node_services(&host.name).any(|service| {
-                *work_done += work::RECORD_COST + 8 * (service.id.len() + service.tags.len());
-                *work_done > WORK_MAX || is_match(event.service, service.id) && has_tag(service.tags)
+                *cost += work::RECORD_COST + 8 * (service.id.len() + service.tags.len());
+                *cost > WORK_MAX || is_match(event.service, service.id) && has_tag(service.tags)
             }))
 }
 
-/// Compiles one filter of a stored event that this thread has not cached. Returns false if there is none.
+/// Compiles one filter of a stored event that this thread has not cached. Returns false if all filters are cached.
 pub fn compile_next(state: &State) -> bool {
     let compiled_count = pattern::compile_count();
     let filters = state.events().flat_map(|event| [event.node, event.service, event.tag]);
@@ -123,16 +106,13 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     };
     let events: Vec<Event<'_>> = state.events().filter(is_selected).collect();
     if reply.work > WORK_MAX {
-        return Err(ApiError::new(
-            500,
-            "too many events filter on too many services of this node; select events with ?name",
-        ));
+        return Err(server_error("too many events filter on too many services of this node; select events with ?name"));
     }
     let index = events.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
         halves.fold(0, |acc, half| acc ^ half)
     });
-    ready!(reply.block_on_unordered(request, index, &[Notification::Topic(Topic::Events as u8)]));
+    ready!(reply.block_on_unordered(request, index, Topic::Events));
     put_list(&mut reply.body, &events, |out, event| put_event(out, event, event.create));
     Ok(Progress::Done)
 }

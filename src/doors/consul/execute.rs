@@ -1,21 +1,13 @@
 //! Executes prepared queries for the HTTP API, with failover to remote datacenters if no local instance matches.
 
 use quorate_base::checksum::hash64;
-use quorate_realms::catalog::State;
 use quorate_realms::catalog::tables::TableId;
 
-use crate::context::Context;
-use crate::coordinates::DistanceOrigin;
-use crate::error::{ApiError, decode_error};
+use crate::coordinates::Point;
 use crate::health::put_health;
-use crate::json::put_text;
-use crate::lists::ListSource;
+use crate::prelude::*;
 use crate::prepared::{META, PreparedQuery};
-use crate::progress::{Progress, ReadResult, ready};
 use crate::records::parse_fields;
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
 
 /// The size limit of a query from a remote datacenter. It is small because the query is parsed again in each turn.
 const BODY_MAX: usize = 8 << 10;
@@ -36,29 +28,26 @@ pub fn execute(
     request: &Request,
     context: &Context<'_>,
     state: &State,
-    prepared: &PreparedQuery<'_>,
+    prepared_query: &PreparedQuery<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    let query_context = prepared
-        .token()
-        .map(|token| Context::new(context.config, context.cluster_view).with_token(token, state))
-        .transpose()?;
+    let with_token = |token| Context::new(context.config, context.cluster_view).with_token(token, state);
+    let query_context = prepared_query.token().map(with_token).transpose()?;
     let context = query_context.as_ref().unwrap_or(context);
-    let limit = request.param("limit").filter(|text| !text.is_empty()).unwrap_or("0".into());
-    let limit: i64 = limit
-        .parse()
-        .map_err(|_| ApiError::new(500, format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax")))?;
-    let near = request.param("near").filter(|near| !near.is_empty()).unwrap_or(prepared.near().into());
+    let limit = request.non_empty_param("limit").unwrap_or("0".into());
+    let invalid_limit = |_| server_error(format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"));
+    let limit: i64 = limit.parse().map_err(invalid_limit)?;
+    let near = request.non_empty_param("near").unwrap_or(prepared_query.near().into());
     let near = match &*near {
         "_agent" => context.host(request, state).name,
         "_ip" => state.node_by_address(&request.client_ip().to_string()).map_or("", |node| node.name).into(),
         near => near.into(),
     };
-    let origin = DistanceOrigin::new(state, &near);
-    let source = ListSource::by_names(state, TableId::Instances, &[prepared.service()]);
+    let origin = Point::for_node(state, &near);
+    let source = ListSource::by_names(state, TableId::Instances, &[prepared_query.service()]);
     ready!(reply.sort(&source, |key| {
         let (node, service) = state.instance(key)?;
-        if !context.can_read_instance(node.name, service.name) || !prepared.matches(state, &node, &service) {
+        if !context.can_read_instance(node.name, service.name) || !prepared_query.matches(state, &node, &service) {
             return None;
         }
         let distance = match &origin {
@@ -73,15 +62,16 @@ pub fn execute(
     }
     let params = || format!("limit={limit}{}", if request.is_stale { "&stale" } else { "" });
     let is_empty = reply.last_rank().is_none();
-    let calls =
-        is_empty.then(|| prepared.failover_calls(&context.config.datacenters, &request.token, &params())).flatten();
+    let calls = is_empty
+        .then(|| prepared_query.failover_calls(&context.config.datacenters, &request.token, &params()))
+        .flatten();
     let failovers =
         calls.as_ref().map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
     let (mut head, mut tail) = (b"{\"Service\":".to_vec(), b"],\"DNS\":{\"TTL\":".to_vec());
-    put_text(&mut head, prepared.service());
+    put_text(&mut head, prepared_query.service());
     head.extend_from_slice(b",\"Nodes\":[");
-    put_text(&mut tail, prepared.ttl());
+    put_text(&mut tail, prepared_query.ttl());
     let datacenter = context.datacenter();
     let trailer = format!(r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failovers},{META}}}"#);
     tail.extend_from_slice(trailer.as_bytes());

@@ -1,19 +1,13 @@
 //! `/v1/health/`: checks, and service instances with their checks.
 
-use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::{Check, Node, Service};
 use quorate_realms::catalog::tables::{TableId, key};
-use quorate_realms::catalog::topics::{Notification, Topic};
+use quorate_wire::filter::parse_bool;
 
 use crate::catalog::{matches_node_meta, matches_tags};
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::json::{ObjectWriter, put_list};
-use crate::lists::{ListSource, RowWriter};
-use crate::progress::{Progress, ReadResult, ready};
+use crate::lists::RowWriter;
+use crate::prelude::*;
 use crate::records::{put_check, put_node, put_service};
-use crate::reply::Reply;
-use crate::request::Request;
 use crate::{coordinates, filter_fields};
 
 /// Adds a row for the check, if the caller may read its node and its service.
@@ -24,27 +18,19 @@ fn add_check(rows: &mut RowWriter<'_>, context: &Context<'_>, state: &State, nod
     }
 }
 
-fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
-    reply.block_on(request, state.topic_index(Topic::Checks), &[Notification::Topic(Topic::Checks as u8)])
-}
-
 pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing node name")?;
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Checks));
     let node = state.node(name).map_or(name, |node| node.name);
-    reply.list(
-        request,
-        filter_fields::CHECK,
-        &ListSource::by_names(state, TableId::Checks, &[name]),
-        |rows, _, record| {
-            Check::open(record).iter().for_each(|check| add_check(rows, context, state, node, check));
-        },
-    )
+    let source = ListSource::by_names(state, TableId::Checks, &[name]);
+    reply.list(request, filter_fields::CHECK, &source, |rows, _, record| {
+        Check::open(record).iter().for_each(|check| add_check(rows, context, state, node, check));
+    })
 }
 
 pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing service name")?;
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Checks));
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
@@ -57,13 +43,12 @@ pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &m
 
 pub fn state(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let status = request.required_name("Missing check state")?;
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Checks));
     let source = ListSource::by_names(state, TableId::Checks, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
-        let node = row_key.split(|byte| *byte == 0).next().and_then(|name| std::str::from_utf8(name).ok());
         if let Some(check) = Check::open(record).filter(|check| status == "any" || check.status == status)
-            && let Some(node) = node.and_then(|name| state.node(name)).filter(|node| matches_node_meta(request, node))
+            && let Some(node) = state.node(source.node_name(row_key)).filter(|node| matches_node_meta(request, node))
         {
             add_check(rows, context, state, node.name, &check);
         }
@@ -75,22 +60,19 @@ pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &
     let index = state.health_index(name);
     ready!(reply.block_on(request, index, &[Notification::Service(&key(&[name]))]));
     let only_passing = match request.param("passing").as_deref() {
-        None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => false,
-        Some("" | "1" | "t" | "T" | "true" | "TRUE" | "True") => true,
-        Some(_) => return Err(ApiError::after_read("Invalid value for ?passing")),
+        None => false,
+        Some("") => true,
+        Some(text) => parse_bool(text).ok_or_else(|| ApiError::after_read("Invalid value for ?passing"))?,
     };
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
-        let instance = state.instance(row_key);
-        let is_match = |(node, service): &(Node<'_>, Service<'_>)| {
-            matches_node_meta(request, node)
-                && matches_tags(request, service)
-                && context.can_read_instance(node.name, service.name)
-                && (!only_passing
-                    || instance_checks(state, node.name, service.id).all(|check| check.status == "passing"))
-        };
-        if let Some((node, service)) = instance.filter(is_match) {
+        if let Some((node, service)) = state.instance(row_key)
+            && matches_node_meta(request, &node)
+            && matches_tags(request, &service)
+            && context.can_read_instance(node.name, service.name)
+            && (!only_passing || instance_checks(state, node.name, service.id).all(|check| check.status == "passing"))
+        {
             rows.add(|out| put_health(out, state, &node, &service));
         }
     })
@@ -101,14 +83,11 @@ pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &S
     let mut object = ObjectWriter::begin(out);
     put_node(object.field("Node"), node);
     put_service(object.field("Service"), service);
-    put_list(
-        object.field("Checks"),
-        limit_checks(node.name, service, instance_checks(state, node.name, service.id)),
-        |out, check| {
-            let service = if check.service.is_empty() { &Service::default() } else { service };
-            put_check(out, node.name, &check, service);
-        },
-    );
+    let checks = limit_checks(node.name, service, instance_checks(state, node.name, service.id));
+    put_list(object.field("Checks"), checks, |out, check| {
+        let service = if check.service.is_empty() { &Service::default() } else { service };
+        put_check(out, node.name, &check, service);
+    });
     object.end();
 }
 

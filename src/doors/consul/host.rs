@@ -12,12 +12,13 @@ use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Coordinate, Node, Service};
 use quorate_realms::catalog::rules::{Access, Resource};
 use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::config::{AclMode, VERSION};
 use crate::context::Context;
 use crate::definitions::Registrant;
 use crate::error::ApiError;
+use crate::json::JsonObject;
 use crate::ops::Ops;
 use crate::request::{Request, Via};
 
@@ -61,7 +62,7 @@ impl Host {
 }
 
 impl Context<'_> {
-    /// Whether the caller may control this server. This requires the admin token, or an ACL token with `agent:write`.
+    /// Whether the caller may control this server. An operator has the admin token, or an ACL token with `agent:write`.
     pub fn is_operator(&self, request: &Request) -> bool {
         let is_admin = |token: &str| !token.is_empty() && secret::matches(&self.config.secrets.admin.get(), token);
         is_admin(&request.admin_token)
@@ -79,9 +80,9 @@ impl Context<'_> {
         // A local address grants no privilege by itself, because a proxy on this host gives remote callers the same address. It
         // only shows that the caller means this host by `localhost`.
         let is_local = request.via == Via::Direct && self.is_local_ip(request.client_ip());
-        let is_open = self.config.acl_mode == AclMode::Off && self.config.loopback_checks;
+        let allows_loopback = self.config.acl_mode == AclMode::Off && self.config.loopback_checks;
         Registrant {
-            is_local: is_local && (is_open || self.is_operator(request)),
+            is_local: is_local && (allows_loopback || self.is_operator(request)),
             client: self.caller.map(|caller| hash64(&caller.token)),
         }
     }
@@ -113,23 +114,20 @@ impl Context<'_> {
 
     fn host_for_ip(&self, ip: IpAddr, state: &State) -> Host {
         if self.is_local_ip(ip) {
-            return Host {
-                name: self.local_name(),
-                address: self.local_address(),
-                new_node_body: None,
-                is_local: true,
-            };
+            let (name, address) = (self.local_name(), self.local_address());
+            return Host { name, address, new_node_body: None, is_local: true };
         }
         let address = ip.to_canonical().to_string();
-        let (existing, name) = match self.config.single_host_node {
+        let (existing_node, name) = match self.config.single_host_node {
             true => (state.node(SHARED_NODE_NAME), SHARED_NODE_NAME.into()),
             false => (state.node_by_address(&address), format!("ip-{}", address.replace(['.', ':'], "-"))),
         };
         let body = || format!(r#""Datacenter":"{}","TaggedAddresses":null,"Meta":null"#, self.datacenter());
-        existing.map_or_else(|| Host { name, address, new_node_body: Some(body()), is_local: false }, Host::from_node)
+        existing_node
+            .map_or_else(|| Host { name, address, new_node_body: Some(body()), is_local: false }, Host::from_node)
     }
 
-    /// The host that an agent request applies to: the one in `node=NAME`, or else the client's.
+    /// The host that an agent request applies to: the node in `?node`, or the client's host by default.
     pub fn agent_host(&self, request: &Request, state: &State) -> Result<Host, ApiError> {
         let client_host = self.host(request, state);
         let Some(name) = request.param("node").filter(|name| !name.eq_ignore_ascii_case(&client_host.name)) else {
@@ -147,13 +145,17 @@ impl Context<'_> {
         state.node_by_id(&id).or_else(|| Some(find_by_meta()?.0))
     }
 
+    /// The name of a member's node, or its default name if the member has not registered yet.
+    pub fn member_name(&self, member: NodeId, state: &State) -> String {
+        self.member_node(member, state).map_or(default_node_name(member), |node| node.name.into())
+    }
+
     pub fn local_name(&self) -> String {
         self.config.name.clone().unwrap_or_else(|| default_node_name(self.cluster_view.node_id))
     }
 
     fn local_address(&self) -> String {
-        let member = self.cluster_view.members.iter().find(|member| member.node == self.cluster_view.node_id);
-        member.map_or("127.0.0.1".into(), |member| split_address(&member.address).0)
+        self.cluster_view.local_member().map_or("127.0.0.1".into(), |member| split_address(&member.address).0)
     }
 }
 
@@ -201,7 +203,7 @@ pub fn has_left(state: &State, name: &str) -> bool {
 }
 
 /// Builds the JSON fields of the node record for a server or an agent.
-pub fn node_body(datacenter: &str, address: &str, meta: &Map<String, Value>) -> String {
+pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
     let (mut meta, address) = (meta.clone(), Value::from(address));
     meta.insert("consul-network-segment".into(), "".into());
     format!(
@@ -221,20 +223,17 @@ pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) 
 
 /// Registers this server in the catalog: its node, its `serfHealth` check and the `consul` service.
 pub fn register(context: &Context<'_>, ops: &mut Ops) {
-    let ClusterView { cluster, node_id, members, .. } = context.cluster_view;
+    let ClusterView { cluster, node_id, .. } = context.cluster_view;
     let name = context.local_name();
-    let member = members.iter().find(|member| member.node == *node_id);
-    let (_, port) = split_address(member.map_or("", |member| &member.address));
+    let (_, port) = split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
     with_local_node(context, |node| ops.push(&Op::Node(Verb::Set, node)));
     ops.push(&Op::Check(Verb::Set, &name, serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#)));
     // With a configured node id, store the member's UUID in the service metadata so that `Context::member_node` can find the
     // node.
-    let member = context
-        .config
-        .node_id
-        .as_ref()
-        .map(|_| format!(r#""member":"{}","#, member_uuid(*cluster, *node_id)))
-        .unwrap_or_default();
+    let member = match context.config.node_id {
+        Some(_) => format!(r#""member":"{}","#, member_uuid(*cluster, *node_id)),
+        None => String::new(),
+    };
     let body = format!(
         r#""Address":"","Meta":{{{member}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
     );
@@ -263,8 +262,8 @@ mod tests {
         let name = |config: &Config, ip: &str| {
             Context::new(config, &cluster_view).host_for_ip(ip.parse().unwrap(), &state).name
         };
-        let per_host = Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };
-        let shared = Config { single_host_node: true, ..per_host.clone() };
+        let per_host_config = Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };
+        let shared_config = Config { single_host_node: true, ..per_host_config.clone() };
         for (ip, per_host_name, shared_name) in [
             ("127.0.0.1", "node-1", "node-1"),
             ("::ffff:127.0.0.1", "node-1", "node-1"),
@@ -272,7 +271,11 @@ mod tests {
             ("10.0.0.7", "ip-10-0-0-7", "hosts"),
             ("fd00::7", "ip-fd00--7", "hosts"),
         ] {
-            assert_eq!((&name(&per_host, ip)[..], &name(&shared, ip)[..]), (per_host_name, shared_name), "{ip}");
+            assert_eq!(
+                (&name(&per_host_config, ip)[..], &name(&shared_config, ip)[..]),
+                (per_host_name, shared_name),
+                "{ip}"
+            );
         }
     }
 }

@@ -3,14 +3,9 @@
 use quorate_base::checksum::hash128;
 use serde_json::{Map, Value, json};
 
-use crate::context::Context;
-use crate::error::{ApiError, server_error};
-use crate::json::put_value;
 use crate::policies::compile;
-use crate::progress::{Progress, ReadResult};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, hashed_body};
+use crate::prelude::*;
+use crate::schema::hashed_body;
 
 struct Template {
     name: &'static str,
@@ -90,9 +85,9 @@ impl Template {
     /// Renders the template. The name is validated so that it cannot break out of its quotes.
     fn render(&self, name: &str) -> Result<String, String> {
         if self.needs_name() && !is_valid_identity(name) {
+            let template = self.name;
             return Err(format!(
-                "{} needs a Name of lowercase alphanumeric characters, '-' and '_', not {name:?}",
-                self.name
+                "{template} needs a Name of lowercase alphanumeric characters, '-' and '_', not {name:?}"
             ));
         }
         Ok(self.text.replace("{{.Name}}", name))
@@ -114,12 +109,9 @@ pub fn is_valid_identity(name: &str) -> bool {
 }
 
 /// Compiles the rules of a token's or role's identities and templated policies. `owner` is "token" or "role", for error messages.
-pub fn identity_rules(object: &Map<String, Value>, owner: &str, datacenter: &str) -> Result<Vec<u8>, String> {
+pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Result<Vec<u8>, String> {
     let empty = Map::new();
-    let entries = |name| {
-        let entries = schema::get(object, name).as_array().map_or(&[][..], Vec::as_slice);
-        entries.iter().map(|entry| entry.as_object().unwrap_or(&empty))
-    };
+    let entries = |name| schema::list(object, name).iter().map(|entry| entry.as_object().unwrap_or(&empty));
     let require_field = |kind: &str, field: &str, value: &str| match value {
         "" => Err(format!("{kind} identity is missing the {field} field on this {owner}")),
         _ => Ok(()),
@@ -170,7 +162,7 @@ pub fn list(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
 
 fn requested_template(request: &Request) -> Result<&'static Template, ApiError> {
     let name = request.required_name("Missing templated policy Name")?;
-    Template::find(name).map_err(|error| ApiError::new(400, error))
+    Template::find(name).map_err(|error| bad_request(error))
 }
 
 pub fn read(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
@@ -180,15 +172,14 @@ pub fn read(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult
 
 /// Returns the policy that a template renders to.
 pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    let (template, variables) =
-        (requested_template(request)?, serde_json::from_slice::<Value>(&request.body).unwrap_or_default());
-    let empty = Map::new();
-    let name = schema::text(variables.as_object().unwrap_or(&empty), "Name").map_err(server_error)?;
-    let text = template.render(name).map_err(|error| ApiError::new(400, error))?;
+    let template = requested_template(request)?;
+    let variables: JsonObject = serde_json::from_slice(&request.body).unwrap_or_default();
+    let name = schema::text(&variables, "Name").map_err(server_error)?;
+    let text = template.render(name).map_err(|error| bad_request(error))?;
     let id = format!("{:x}", hash128(text.as_bytes()));
     let description = format!("synthetic policy generated from templated policy: {}", template.name);
-    let body = hashed_body(schema::POLICY, &json!({ "Description": description, "Rules": text }), &[])
-        .map_err(server_error)?;
+    let policy = json!({ "Description": description, "Rules": text });
+    let body = hashed_body(schema::POLICY, &policy, &[]).map_err(server_error)?;
     let json = format!(r#"{{"ID":"{id}","Name":"synthetic-policy-{id}",{body},"CreateIndex":0,"ModifyIndex":0}}"#);
     reply.body.extend_from_slice(json.as_bytes());
     Ok(Progress::Done)

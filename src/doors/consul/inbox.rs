@@ -1,7 +1,7 @@
 //! The queue that carries probe results from the probe threads to edge 0.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex};
+use std::sync::{Condvar, Mutex, MutexGuard};
 
 #[derive(Debug)]
 pub struct ProbeResult {
@@ -15,17 +15,27 @@ pub struct ProbeResult {
 
 #[derive(Debug, Default)]
 pub struct ProbeInbox {
-    /// The results, and whether the edge has been woken for the newest result.
-    state: Mutex<(Vec<ProbeResult>, bool)>,
+    queue: Mutex<Queue>,
     has_results: AtomicBool,
     result_ready: Condvar,
 }
 
+#[derive(Debug, Default)]
+struct Queue {
+    results: Vec<ProbeResult>,
+    /// Whether the edge has been woken for the newest result.
+    is_edge_woken: bool,
+}
+
 impl ProbeInbox {
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().expect("no thread panics while holding the lock")
+    }
+
     pub fn push(&self, result: ProbeResult) {
-        let mut state = self.state.lock().expect("no thread panics while holding the lock");
-        state.0.push(result);
-        state.1 = false;
+        let mut queue = self.lock();
+        queue.results.push(result);
+        queue.is_edge_woken = false;
         self.has_results.store(true, Ordering::Release);
         self.result_ready.notify_one();
     }
@@ -39,19 +49,14 @@ impl ProbeInbox {
         if !self.has_results() {
             return Vec::new();
         }
-        let mut state = self.state.lock().expect("no thread panics while holding the lock");
-        let limit = limit.min(state.0.len());
-        let rest = state.0.split_off(limit);
-        self.has_results.store(!rest.is_empty(), Ordering::Release);
-        std::mem::replace(&mut state.0, rest)
+        let results = &mut self.lock().results;
+        self.has_results.store(results.len() > limit, Ordering::Release);
+        results.drain(..limit.min(results.len())).collect()
     }
 
     /// Blocks until there is a result for which the edge has not been woken.
     pub fn wait(&self) {
-        let mut state = self.state.lock().expect("no thread panics while holding the lock");
-        while state.1 || state.0.is_empty() {
-            state = self.result_ready.wait(state).expect("no thread panics while holding the lock");
-        }
-        state.1 = true;
+        let queue = self.result_ready.wait_while(self.lock(), |queue| queue.is_edge_woken || queue.results.is_empty());
+        queue.expect("no thread panics while holding the lock").is_edge_woken = true;
     }
 }

@@ -1,13 +1,22 @@
 //! Writes JSON in the same format as Go's `encoding/json`.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 pub use quorate_wire::http1::put_decimal;
 pub use quorate_wire::json::put_base64;
 
+pub type JsonObject = Map<String, Value>;
+
+/// Returns the JSON text that `write` produces.
+pub fn to_json_text(write: impl FnOnce(&mut Vec<u8>)) -> String {
+    let mut out = Vec::new();
+    write(&mut out);
+    String::from_utf8(out).expect("JSON is text")
+}
+
 /// Writes a JSON object field by field.
 pub struct ObjectWriter<'a> {
-    pub out: &'a mut Vec<u8>,
+    out: &'a mut Vec<u8>,
     is_first: bool,
 }
 
@@ -19,6 +28,13 @@ impl<'a> ObjectWriter<'a> {
 
     pub fn end(self) {
         self.out.push(b'}');
+    }
+
+    /// Ends the object of a record with the indexes of its creation and of its last change.
+    pub fn end_with_indexes(mut self, create: u64, modify: u64) {
+        self.number("CreateIndex", create);
+        self.number("ModifyIndex", modify);
+        self.end();
     }
 
     /// Starts a field. The caller appends the value.
@@ -33,6 +49,10 @@ impl<'a> ObjectWriter<'a> {
 
     pub fn text(&mut self, name: &str, text: &str) {
         put_text(self.field(name), text);
+    }
+
+    pub fn texts(&mut self, fields: &[(&str, &str)]) {
+        fields.iter().for_each(|(name, text)| self.text(name, text));
     }
 
     pub fn number(&mut self, name: &str, number: u64) {
@@ -80,8 +100,8 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
         rest.find(|c: char| c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}'))
     {
         out.extend_from_slice(&rest.as_bytes()[..offset]);
-        let special = rest[offset..].chars().next().expect("`find` returned the offset of a character");
-        match special {
+        let character = rest[offset..].chars().next().expect("`find` returned the offset of a character");
+        match character {
             '"' => out.extend_from_slice(b"\\\""),
             '\\' => out.extend_from_slice(b"\\\\"),
             '\n' => out.extend_from_slice(b"\\n"),
@@ -91,7 +111,7 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
             '\u{c}' => out.extend_from_slice(b"\\f"),
             other => out.extend_from_slice(format!("\\u{:04x}", other as u32).as_bytes()),
         }
-        rest = &rest[offset + special.len_utf8()..];
+        rest = &rest[offset + character.len_utf8()..];
     }
     out.extend_from_slice(rest.as_bytes());
     out.push(b'"');
@@ -115,8 +135,9 @@ pub fn parsed_size(json: &[u8]) -> usize {
     let (mut size, mut in_string, mut is_escaped) = (0, false, false);
     for &byte in json {
         match byte {
-            _ if in_string => (in_string, is_escaped) = (byte != b'"' || is_escaped, byte == b'\\' && !is_escaped),
-            b'"' => in_string = true,
+            _ if is_escaped => is_escaped = false,
+            b'"' => in_string = !in_string,
+            _ if in_string => is_escaped = byte == b'\\',
             b'{' => size += 640,
             b'[' => size += 128,
             b',' | b':' => size += 64,
@@ -137,7 +158,7 @@ pub struct Indenter {
     in_string: bool,
     is_escaped: bool,
     /// The previous byte was an opening bracket.
-    after_open_bracket: bool,
+    is_after_open_bracket: bool,
     input_bytes: usize,
     added_bytes: usize,
 }
@@ -152,7 +173,7 @@ impl Indenter {
                 out.push(byte);
                 continue;
             }
-            let follows_open_bracket = std::mem::take(&mut self.after_open_bracket);
+            let follows_open_bracket = std::mem::take(&mut self.is_after_open_bracket);
             let is_closing = matches!(byte, b'}' | b']');
             self.depth -= usize::from(is_closing);
             // Break the line after an opening bracket and before a closing one, except in `[]` and `{}`.
@@ -163,7 +184,7 @@ impl Indenter {
             match byte {
                 b'{' | b'[' => {
                     self.depth += 1;
-                    self.after_open_bracket = true;
+                    self.is_after_open_bracket = true;
                 }
                 b',' => self.begin_line(out),
                 b':' => out.push(b' '),
@@ -191,9 +212,8 @@ mod tests {
 
     #[test]
     fn strings_are_escaped_like_go() {
-        let mut out = Vec::new();
-        put_text(&mut out, "a<b>&\"\\\u{2028}\n\u{1}ü");
-        assert_eq!(String::from_utf8(out).unwrap(), "\"a\\u003cb\\u003e\\u0026\\\"\\\\\\u2028\\n\\u0001ü\"");
+        let json = to_json_text(|out| put_text(out, "a<b>&\"\\\u{2028}\n\u{1}ü"));
+        assert_eq!(json, "\"a\\u003cb\\u003e\\u0026\\\"\\\\\\u2028\\n\\u0001ü\"");
     }
 
     #[test]
@@ -214,7 +234,7 @@ mod tests {
             let (mut indenter, mut out) = (Indenter::default(), Vec::new());
             indenter.put(&json[..split], false, &mut out);
             indenter.put(&json[split..], true, &mut out);
-            assert_eq!(String::from_utf8(out).unwrap(), pretty, "cut at {split}");
+            assert_eq!(String::from_utf8(out).unwrap(), pretty, "split at {split}");
         }
     }
 }

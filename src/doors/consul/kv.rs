@@ -1,21 +1,11 @@
 //! `/v1/kv/`: the key-value store.
 
 use quorate_base::parse_duration_or_zero;
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::Entry;
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::topics::{Notification, Topic};
 
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::json::{ObjectWriter, put_list, put_text};
-use crate::lists::{ListSource, prefix_end};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
-use crate::progress::{Progress, ReadResult, ready};
+use crate::lists::prefix_end;
+use crate::prelude::*;
 use crate::records::{parse_uuid, put_entry};
-use crate::reply::Reply;
-use crate::request::Request;
 
 /// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;
@@ -36,7 +26,7 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
             return Ok(Progress::Done);
         }
         return reply.list(request, &[], &page_source(request, state)?, |rows, key, record| {
-            let entry = Entry::open(record).filter(|_| can_read(context, key));
+            let entry = Entry::open(record).filter(|_| context.can_read(Resource::Key, key));
             entry.iter().for_each(|entry| rows.add(|out| put_entry(out, key, entry)));
         });
     }
@@ -61,12 +51,8 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
     Ok(Progress::Done)
 }
 
-fn can_read(context: &Context<'_>, key: &[u8]) -> bool {
-    context.can_read(Resource::Key, key)
-}
-
 fn missing_key_error() -> ApiError {
-    ApiError::new(400, "Missing key name")
+    bad_request("Missing key name")
 }
 
 /// Sets the index of a prefix read to the last change under the prefix, including deletions, and blocks if the query asks for a
@@ -77,12 +63,11 @@ fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, repl
         // A page uses the index of the whole store. Finding the prefix's index would cost as much as listing all its keys.
         let progress = reply.block_on(request, state.topic_index(Topic::Keys), &[Notification::Tree(prefix)]);
         // With ACLs, always report that keys exist. Otherwise status 404 would reveal which prefixes have hidden keys.
-        return (
-            progress,
-            context.caller.is_some() || request.has_param("after") || state.entries(prefix, b"").next().is_some(),
-        );
+        let has_keys =
+            context.caller.is_some() || request.has_param("after") || state.entries(prefix, b"").next().is_some();
+        return (progress, has_keys);
     }
-    let inspect = |key: &[u8], record: &[u8]| Some((Entry::open(record)?.modify, can_read(context, key)));
+    let inspect = |key: &[u8], record: &[u8]| Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)));
     let Some((last_index, has_visible)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect) else {
         return (Progress::Continue, false);
     };
@@ -99,7 +84,7 @@ fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, repl
 
 /// Selects the keys under the prefix, paged by `after` and `limit`.
 fn page_source<'a>(request: &Request, state: &'a State) -> Result<ListSource<'a>, ApiError> {
-    let after = request.param("after").filter(|after| !after.is_empty());
+    let after = request.non_empty_param("after");
     let start_key = after.map_or(Vec::new(), |after| match request.param("separator") {
         // `after` is a folder, so skip all keys in it.
         Some(separator) if !separator.is_empty() && after.ends_with(&*separator) => prefix_end(after.as_bytes()),
@@ -139,7 +124,7 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
     // Report the store's latest index, so that the client's next request covers as little history as possible.
     reply.set_index(state.topic_index(Topic::Keys).max(1));
     reply.list(request, &[], &source, |rows, key, record| {
-        if !can_read(context, key) {
+        if !context.can_read(Resource::Key, key) {
             return;
         }
         match (Entry::open(record), record.split_first_chunk()) {
@@ -168,7 +153,7 @@ fn list_keys(request: &Request, context: &Context<'_>, state: &State, reply: &mu
     }
     let separator = request.param("separator").or_else(|| request.param("seperator")).unwrap_or_default().into_owned();
     reply.list(request, &[], &page_source(request, state)?, |rows, mut key, _| {
-        if !can_read(context, key) {
+        if !context.can_read(Resource::Key, key) {
             return;
         }
         let mut parts = key[prefix.len()..].windows(separator.len().max(1));
@@ -189,14 +174,12 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let flags = request.number_param("flags")?.unwrap_or(0);
     let cas = request.number_param("cas")?;
     if request.body.len() > VALUE_MAX {
-        return Err(ApiError::new(
-            413,
-            format!(
-                "Request body({} bytes) too large, max size: {VALUE_MAX} bytes. See \
+        let text = format!(
+            "Request body({} bytes) too large, max size: {VALUE_MAX} bytes. See \
              https://developer.hashicorp.com/docs/agent/config/config-files#kv_max_value_size.",
-                request.body.len()
-            ),
-        ));
+            request.body.len()
+        );
+        return Err(ApiError::new(413, text));
     }
     let mut entry = Entry { flags, modify: cas.unwrap_or(0), value: &request.body, ..Entry::default() };
     let mut verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
@@ -207,8 +190,8 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
         entry.session = parse_uuid(&session).or((!session.is_empty()).then_some([0; 16]));
     }
     ops.push(&Op::Key(verb, request.key(), entry));
-    if let Some(ttl) = request.param("ttl").filter(|ttl| !ttl.is_empty()) {
-        let invalid_ttl = || ApiError::new(400, format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
+    if let Some(ttl) = request.non_empty_param("ttl") {
+        let invalid_ttl = || bad_request(format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
         let ttl = parse_duration_or_zero(&ttl).ok().filter(|ttl| ttl.0 > 0).ok_or_else(invalid_ttl)?;
         ops.push(&Op::SetKeyTtl(request.key(), ttl.0));
     }
@@ -232,20 +215,20 @@ pub fn delete(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult 
 }
 
 /// An unconditional write responds with `true`.
-fn respond_unconditional(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("raft apply failed: ")?;
+fn respond_unconditional(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("raft apply failed: ")?;
     reply.put_bool(true);
     Ok(())
 }
 
-fn respond_conditional(request: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    if let Some((_, error)) = applied.failures().next()
+fn respond_conditional(request: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    if let Some((_, error)) = result.failures().next()
         && error.starts_with("invalid session")
     {
         let session = request.param("acquire").unwrap_or_default();
-        return Err(ApiError::new(500, format!("raft apply failed: invalid session {session:?}")));
+        return Err(server_error(format!("raft apply failed: invalid session {session:?}")));
     }
-    applied.check("raft apply failed: ")?;
-    reply.put_bool(applied.succeeded);
+    result.check("raft apply failed: ")?;
+    reply.put_bool(result.succeeded);
     Ok(())
 }

@@ -26,7 +26,7 @@
 //! | handlers | `kv`, `txn`, `sessions`, `catalog`, `health`, `coordinates`, `events`, `agent`, `operator`, `status` |
 //! | | `acl`, `tokens`, `policies`, `identities`, `auth_methods`, `login`, `claims`, `archive`, `unsupported` |
 //! | | `queries`, `execute`, `prepared`, `query_permissions`, `query_templates` |
-//! | support for handlers | `permissions`, `host`, `lists`, `filter_fields`, `definitions` (of checks) |
+//! | support for handlers | `prelude`, `permissions`, `host`, `lists`, `filter_fields`, `definitions` (of checks) |
 //! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor`, `log_tail` |
 //! | basic types | `config`, `datacenters`, `pool`, `secrets`, `inbox`, `error`, `json`, `schema`, `records` |
 
@@ -66,6 +66,7 @@ mod ops;
 pub mod permissions;
 mod policies;
 mod pool;
+mod prelude;
 mod prepared;
 mod probes;
 mod progress;

@@ -12,7 +12,7 @@ use quorate_state::Table;
 use quorate_wire::filter::{Fields, Filter};
 
 use crate::cursor::{ListCursor, Rank, SortedRow};
-use crate::error::ApiError;
+use crate::error::server_error;
 use crate::json::put_text;
 use crate::progress::{Progress, ReadResult};
 use crate::reply::Reply;
@@ -42,13 +42,8 @@ impl<'a> ListSource<'a> {
     /// Selects the records whose composite keys start with `names`.
     pub fn by_names(state: &'a State, table: TableId, names: &[&str]) -> ListSource<'a> {
         let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
-        ListSource {
-            table: state.table(table),
-            prefix,
-            node_position: usize::from(table == TableId::Instances),
-            start_key: Vec::new(),
-            limit: None,
-        }
+        let node_position = usize::from(table == TableId::Instances);
+        ListSource { table: state.table(table), prefix, node_position, start_key: Vec::new(), limit: None }
     }
 
     /// The name of a record's node, in lower case.
@@ -59,8 +54,7 @@ impl<'a> ListSource<'a> {
 
     /// Selects the entries of the key-value store under `prefix`.
     pub fn keys(state: &'a State, prefix: &[u8]) -> ListSource<'a> {
-        let prefix = prefix.to_vec();
-        ListSource { table: state.table(TableId::Keys), prefix, node_position: 0, start_key: Vec::new(), limit: None }
+        ListSource { prefix: prefix.to_vec(), ..ListSource::by_names(state, TableId::Keys, &[]) }
     }
 
     /// Restricts the list to at most `limit` rows, starting at `start_key`.
@@ -179,9 +173,8 @@ impl Reply {
     ) -> ReadResult {
         let Reply { body, cursor, .. } = self;
         if !cursor.has_started {
-            if let Some(text) = request.param("filter").filter(|text| !text.is_empty() && !fields.is_empty()) {
-                cursor.filter =
-                    Some(Filter::new(&text, fields).map_err(|error| ApiError::new(500, error.to_string()))?);
+            if let Some(text) = request.non_empty_param("filter").filter(|_| !fields.is_empty()) {
+                cursor.filter = Some(Filter::new(&text, fields).map_err(server_error)?);
             }
             cursor.has_started = true;
             cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
@@ -201,10 +194,11 @@ impl Reply {
             let record = record.as_deref().or_else(|| source.table.get(&row_key));
             record.map(|record| cursor.add(body, &row_key, record, &mut render));
         }
-        'all: while !cursor.is_sorted {
+        // The scan seeks to a new position each time that `render` skips a prefix.
+        'seek: while !cursor.is_sorted {
             for (table_key, record) in source.table.ascend(Bound::Included(&cursor.next_key)) {
                 if !table_key.starts_with(&source.prefix) || cursor.row_count == limit {
-                    break 'all;
+                    break 'seek;
                 }
                 if remaining == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
                     cursor.next_key = table_key.to_vec();
@@ -215,8 +209,8 @@ impl Reply {
                 if let Some(prefix) = cursor.add(body, &key, record, &mut render) {
                     cursor.next_key = prefix_end(&prefix);
                     match cursor.next_key.is_empty() {
-                        true => break 'all,
-                        false => continue 'all,
+                        true => break 'seek,
+                        false => continue 'seek,
                     }
                 }
             }
@@ -244,11 +238,7 @@ impl Reply {
             }
             sorted_rows.extend(rank(&row_key).map(|rank| SortedRow { rank, key: row_key, record: None }));
         }
-        sorted_rows.sort_by(
-            |SortedRow { rank: (distance_a, tiebreak_a), .. }, SortedRow { rank: (distance_b, tiebreak_b), .. }| {
-                distance_a.total_cmp(distance_b).then(tiebreak_a.cmp(tiebreak_b))
-            },
-        );
+        sorted_rows.sort_by(|a, b| a.rank.0.total_cmp(&b.rank.0).then(a.rank.1.cmp(&b.rank.1)));
         *is_sorted = true;
         Progress::Done
     }
@@ -279,8 +269,8 @@ impl Reply {
         source: &ListSource<'_>,
         inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
     ) -> Option<(u64, bool)> {
-        let ListCursor { next_key, max_index, has_visible, is_measured, .. } = &mut self.cursor;
-        if *is_measured {
+        let ListCursor { next_key, max_index, has_visible, is_scan_complete, .. } = &mut self.cursor;
+        if *is_scan_complete {
             return Some((*max_index, *has_visible));
         }
         let (start_key, mut key) = (next_key.as_slice().max(&source.prefix).to_vec(), Vec::new());
@@ -298,7 +288,7 @@ impl Reply {
                 *has_visible = *has_visible || is_visible;
             }
         }
-        *is_measured = true;
+        *is_scan_complete = true;
         Some((*max_index, *has_visible))
     }
 

@@ -2,22 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use quorate_realms::catalog::ACL_NOT_FOUND;
 use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::Grant;
-use quorate_realms::catalog::{ACL_NOT_FOUND, State};
 use serde_json::json;
 
 use crate::acl::respond_with_record;
 use crate::auth_methods::{find_method, grants_of_method, require_unchanged};
 use crate::claims::{BindingRule, Verifier};
-use crate::context::Context;
-use crate::error::{ApiError, server_error};
 use crate::identities::identity_rules;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_true};
+use crate::prelude::*;
 use crate::records::parse_fields;
-use crate::request::Request;
-use crate::schema::{self, decode, hashed_body};
+use crate::schema::hashed_body;
 
 const BODY_MAX: usize = 64 << 10;
 
@@ -30,7 +26,7 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     let method = find_method(state, name)
         .ok_or_else(|| ApiError::new(403, format!("{ACL_NOT_FOUND}: auth method {name:?} not found")))?;
     let settings = parse_fields(method.body);
-    let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
+    let now_ms = context.wall_ms();
     let bearer = schema::text(&object, "BearerToken").map_err(server_error)?;
     let claims = Verifier::new(&settings).and_then(|verifier| verifier.verify(bearer, now_ms)).map_err(server_error)?;
 
@@ -57,8 +53,8 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
         "Local": schema::text(&settings, "TokenLocality") != Ok("global"),
         "AuthMethod": name,
     });
-    let rules = identity_rules(token.as_object().expect("it is an object"), "token", context.datacenter())
-        .map_err(server_error)?;
+    let fields = token.as_object().expect("the value is an object");
+    let rules = identity_rules(fields, "token", context.datacenter()).map_err(server_error)?;
     let roles: Vec<u8> = roles.into_iter().flatten().collect();
     let body = hashed_body(schema::TOKEN, &token, &[&roles]).map_err(server_error)?;
     let secret = context.config.secrets.derive(&ops.new_id);

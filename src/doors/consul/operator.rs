@@ -2,21 +2,14 @@
 
 use quorate_base::{MemberChange, NodeId, Verdict};
 use quorate_realms::Member;
-use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{AutopilotConfig, CRITICAL};
-use quorate_realms::catalog::{SERF_CHECK_ID, State};
 use serde_json::Map;
 
 use crate::config::VERSION;
-use crate::context::Context;
-use crate::error::{ApiError, LEADERSHIP_LOST};
-use crate::host::{default_node_name, display_address, member_uuid};
-use crate::json::{ObjectWriter, put_list, put_text};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
-use crate::progress::{Progress, ReadResult};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
+use crate::error::LEADERSHIP_LOST;
+use crate::host::{display_address, member_uuid};
+use crate::prelude::*;
 
 struct Server<'a> {
     id: String,
@@ -30,8 +23,7 @@ fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
     let cluster_view = context.cluster_view;
     let server = |member: &'a Member| {
         let id = member_uuid(cluster_view.cluster, member.node);
-        let name =
-            context.member_node(member.node, state).map_or(default_node_name(member.node), |node| node.name.into());
+        let name = context.member_name(member.node, state);
         let is_reachable = state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
         Server { id, name, member, is_leader: cluster_view.leader == Some(member.node), is_reachable }
     };
@@ -65,11 +57,11 @@ fn cluster_health(servers: &[Server<'_>]) -> (bool, u64) {
     (is_healthy, reachable_voters.saturating_sub(voters / 2 + 1) as u64)
 }
 
-fn put_server(object: &mut ObjectWriter<'_>, server: &Server<'_>, status: &str) {
+fn put_server(object: &mut ObjectWriter<'_>, server: &Server<'_>, status_field: &str) {
     object.text("ID", &server.id);
     object.text("Name", &server.name);
     object.text("Address", display_address(server.member));
-    object.text(status, if server.is_reachable { "alive" } else { "failed" });
+    object.text(status_field, if server.is_reachable { "alive" } else { "failed" });
     object.text("Version", VERSION);
     object.text("LastContact", "0s");
     object.number("LastTerm", 0);
@@ -130,28 +122,24 @@ pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply)
     let config = state.autopilot_config().unwrap_or(AutopilotConfig { create: 1, modify: 1, body: &default });
     let mut object = ObjectWriter::begin(&mut reply.body);
     object.fields(config.body);
-    object.number("CreateIndex", config.create);
-    object.number("ModifyIndex", config.modify);
-    object.end();
+    object.end_with_indexes(config.create, config.modify);
     Ok(Progress::Done)
 }
 
 pub fn set_autopilot(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let parse_error = |error: String| ApiError::new(400, format!("Error parsing autopilot config: {error}"));
+    let parse_error = |error: String| bad_request(format!("Error parsing autopilot config: {error}"));
     let object = decode(&request.body)?;
     let body = schema::normalize(schema::AUTOPILOT, &object).map_err(parse_error)?;
     let cas = request.number_param("cas").map_err(|error| parse_error(error.text.into_owned()))?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
-    ops.push(&Op::Autopilot(
-        verb,
-        AutopilotConfig { modify: cas.unwrap_or(0), body: &body, ..AutopilotConfig::default() },
-    ));
+    let config = AutopilotConfig { modify: cas.unwrap_or(0), body: &body, ..AutopilotConfig::default() };
+    ops.push(&Op::Autopilot(verb, config));
     Ok(WritePlan::Commit(respond_cas))
 }
 
-fn respond_cas(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("")?;
-    reply.put_bool(applied.succeeded);
+fn respond_cas(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("")?;
+    reply.put_bool(result.succeeded);
     Ok(())
 }
 
@@ -162,7 +150,7 @@ pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply)
     for server in &servers {
         text += &format!("\t* {}: Keyring is empty (encryption not enabled)\n", server.name);
     }
-    Err(ApiError::new(500, text + "\n"))
+    Err(server_error(text + "\n"))
 }
 
 /// Finds a member by id or by address.
@@ -173,7 +161,7 @@ fn find_member(context: &Context<'_>, kind: &str, value: &str) -> Result<NodeId,
         _ => display_address(member) == value,
     };
     let node = cluster_view.members.iter().find(is_match).map(|member| member.node);
-    node.ok_or_else(|| ApiError::new(500, format!("{kind} {value:?} was not found in the Raft configuration")))
+    node.ok_or_else(|| server_error(format!("{kind} {value:?} was not found in the Raft configuration")))
 }
 
 pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberChange, ApiError> {
@@ -182,21 +170,21 @@ pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberCha
         (None, Some(address)) => find_member(context, "address", &address)?,
         (None, None) => {
             let text = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
-            return Err(ApiError::new(400, text));
+            return Err(bad_request(text));
         }
-        _ => return Err(ApiError::new(400, "Must specify only one of ?id or ?address")),
+        _ => return Err(bad_request("Must specify only one of ?id or ?address")),
     };
     Ok(MemberChange::Remove { node })
 }
 
-/// Transfers leadership to the server in `?id`, or else to any other voter.
+/// Transfers leadership to the server in `?id`. Without that parameter, any other voter is chosen.
 pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<MemberChange, ApiError> {
     let cluster_view = context.cluster_view;
-    let node = match request.param("id").filter(|id| !id.is_empty()) {
+    let node = match request.non_empty_param("id") {
         Some(id) => find_member(context, "id", &id)?,
         None => {
             let is_candidate = |member: &&Member| member.is_voter && Some(member.node) != cluster_view.leader;
-            let no_peer_error = || ApiError::new(500, "cannot find peer");
+            let no_peer_error = || server_error("cannot find peer");
             cluster_view.members.iter().find(is_candidate).ok_or_else(no_peer_error)?.node
         }
     };
@@ -217,5 +205,5 @@ pub fn respond_member_change(request: &Request, verdict: Verdict, reply: &mut Re
         Verdict::NotStarted => "too few reachable servers would remain",
         _ => "this membership change is not possible now; see `quorate member list`",
     };
-    Err(ApiError::new(500, error))
+    Err(server_error(error))
 }

@@ -1,19 +1,20 @@
 //! Catalog writes: the operations that a request appends to the log, and their result.
 
-use quorate_door::WriteHeader;
-use quorate_realms::catalog::ACL_NOT_FOUND;
+use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::catalog::fields::FieldReader;
 use quorate_realms::catalog::ops::{self, CONDITION_FAILED, Op, REJECTED, RESULTS_DROPPED};
 use quorate_realms::catalog::permissions::Caller;
 use quorate_realms::catalog::records::Id;
+use quorate_realms::catalog::restore::encode_stage_restore;
+use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
 use quorate_realms::reply::{self, Status};
 use quorate_state::{PAYLOAD_MAX, RealmId};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, server_error};
 use crate::reply::Reply;
 use crate::request::Request;
 
-/// Tokens that identify the outcomes of the door's own writes.
+// Tokens that identify the outcomes of the door's own writes.
 pub const TOKEN_RENEWALS: u64 = 1;
 pub const TOKEN_REGISTRATION: u64 = 2;
 pub const TOKEN_REFRESH: u64 = 3;
@@ -57,10 +58,8 @@ impl Ops {
         if self.payload.len() <= limit {
             return Ok(());
         }
-        Err(ApiError::new(
-            413,
-            format!("the request expands to more than {limit} bytes; shorten its names, or split it"),
-        ))
+        let text = format!("the request expands to more than {limit} bytes; shorten its names, or split it");
+        Err(ApiError::new(413, text))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Op<'_>> {
@@ -76,7 +75,6 @@ impl Ops {
 }
 
 /// The outcome of a write handler: what the session must do with the operations.
-#[derive(Debug)]
 pub enum WritePlan {
     /// Commit the operations, then build the response with this function.
     Commit(RespondFn),
@@ -118,13 +116,12 @@ pub struct ApplyResult<'a> {
 
 impl<'a> ApplyResult<'a> {
     pub fn decode(mut bytes: &'a [u8]) -> Result<ApplyResult<'a>, ApiError> {
-        let reply =
-            reply::Reply::decode(&mut bytes).ok_or_else(|| ApiError::new(500, "the catalog returned no result"))?;
+        let reply = reply::Reply::decode(&mut bytes).ok_or_else(|| server_error("the catalog returned no result"))?;
         if reply.status != Status::Ok {
-            return Err(ApiError::new(500, reply.status.to_string()));
+            return Err(server_error(reply.status.to_string()));
         }
         if reply.flags & RESULTS_DROPPED != 0 {
-            return Err(ApiError::new(500, "the transaction took effect, but its results are too large to return"));
+            return Err(server_error("the transaction took effect, but its results are too large to return"));
         }
         let is_rejected = reply.flags & REJECTED != 0;
         let result = ApplyResult { succeeded: reply.flags & CONDITION_FAILED == 0, body: reply.body, is_rejected };
@@ -141,9 +138,16 @@ impl<'a> ApplyResult<'a> {
     pub fn check(&self, prefix: &str) -> Result<(), ApiError> {
         match self.failures().next() {
             Some((_, error)) if error.starts_with("Permission denied") => Err(ApiError::new(403, error.to_owned())),
-            Some((_, error)) => Err(ApiError::new(500, format!("{prefix}{error}"))),
+            Some((_, error)) => Err(server_error(format!("{prefix}{error}"))),
             None => Ok(()),
         }
+    }
+
+    /// Responds with the id of the session or prepared query that the command has created.
+    pub fn respond_with_id(&self, record_kind: &str, reply: &mut Reply) -> Result<(), ApiError> {
+        let id = self.body.last_chunk().ok_or_else(|| server_error(format!("the {record_kind} has no id")))?;
+        reply.body = format!(r#"{{"ID":"{}"}}"#, format_uuid(id)).into();
+        Ok(())
     }
 }
 
@@ -160,5 +164,20 @@ pub fn respond_empty(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Re
 
 /// The envelope for a catalog command of this kind.
 pub fn catalog_write(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::Catalog, kind, feature: 0, principal: 0, session: 0, request: 0 }
+    WriteHeader::new(RealmId::Catalog, kind)
+}
+
+/// Submits the payload of an `Ops` to the log.
+pub fn write_ops(cx: &mut Cx<'_>, token: u64, payload: &[u8]) {
+    cx.write(&catalog_write(ops::WRITE), token, |out| out.extend_from_slice(payload));
+}
+
+/// Makes the catalog discard the records that a snapshot upload has staged.
+pub fn abort_restore(cx: &mut Cx<'_>, id: u64) {
+    cx.write(&catalog_write(ops::STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ops::ABORT_RESTORE, &[]));
+}
+
+/// Requests a view of the catalog. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`.
+pub fn read_catalog(cx: &mut Cx<'_>, consistency: Consistency, token: u64, query: u8) {
+    cx.read(RealmId::Catalog, consistency, token, |out| out.push(query));
 }

@@ -9,7 +9,7 @@ use quorate_wire::hcl;
 use serde_json::{Value, json};
 
 use crate::ops::Ops;
-use crate::schema::{self, hashed_body};
+use crate::schema::{self, as_list, hashed_body};
 
 /// The id of `global-management`, the policy that allows everything.
 pub const MANAGEMENT_POLICY_ID: Id = reserved_id(1);
@@ -28,7 +28,7 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
                 for (name, block) in blocks(value) {
                     let level = parse_level(resource, &block["policy"])?;
                     if !block["intentions"].is_null() {
-                        self::parse_level(resource, &block["intentions"])?;
+                        parse_level(resource, &block["intentions"])?;
                     }
                     Rule { resource, name: name.as_bytes(), is_exact, level }.write(&mut rules);
                 }
@@ -45,14 +45,9 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
 /// Collects labeled blocks from an object or an array of objects.
 fn blocks(value: &Value) -> Vec<(&String, &Value)> {
     match value {
+        // A repeated label has a list of blocks. All of them count, so that a denial wins.
         Value::Object(items) => {
-            let mut blocks = Vec::new();
-            for (label, value) in items {
-                // A repeated label has a list of blocks. All of them count, so that a denial wins.
-                let repeated = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-                blocks.extend(repeated.iter().map(|block| (label, block)));
-            }
-            blocks
+            items.iter().flat_map(|(label, value)| as_list(value).iter().map(move |block| (label, block))).collect()
         }
         Value::Array(items) => items.iter().flat_map(blocks).collect(),
         _ => Vec::new(),
@@ -105,11 +100,9 @@ mod tests {
     use super::*;
 
     fn compile_rules(text: &str) -> Result<Vec<(Resource, String, bool, AccessLevel)>, String> {
-        let rules = compile(text)?;
-        let items = Rule::decode_all(&rules);
-        Ok(items
-            .map(|rule| (rule.resource, String::from_utf8_lossy(rule.name).into(), rule.is_exact, rule.level))
-            .collect())
+        let to_tuple =
+            |rule: Rule<'_>| (rule.resource, String::from_utf8_lossy(rule.name).into(), rule.is_exact, rule.level);
+        Ok(Rule::decode_all(&compile(text)?).map(to_tuple).collect())
     }
 
     #[test]

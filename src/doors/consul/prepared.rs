@@ -3,12 +3,12 @@
 use quorate_base::Nanos;
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::{Id, Node, Query, Service};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::datacenters::{CallPlan, Datacenters};
-use crate::error::ApiError;
+use crate::error::{ApiError, server_error};
 use crate::health::instance_checks;
-use crate::json::{ObjectWriter, put_value};
+use crate::json::{JsonObject, put_value, to_json_text};
 use crate::query_templates::TemplateScope;
 use crate::records::{parse_fields, parse_uuid, put_query};
 
@@ -25,7 +25,7 @@ pub struct PreparedQuery<'a> {
     id: Id,
     pub record: Query<'a>,
     /// The JSON fields of the query's definition.
-    pub body: Map<String, Value>,
+    pub body: JsonObject,
 }
 
 impl<'a> PreparedQuery<'a> {
@@ -43,15 +43,14 @@ impl<'a> PreparedQuery<'a> {
         Ok(Some(PreparedQuery { id, record, body }))
     }
 
-    /// Creates an ad hoc query that is not stored in the catalog. `body` has the fields of `schema::QUERY`.
-    pub fn from_body(body: Map<String, Value>) -> PreparedQuery<'a> {
+    /// Creates a query that is not stored in the catalog. `body` has the fields of `schema::QUERY`.
+    pub fn from_body(body: JsonObject) -> PreparedQuery<'a> {
         PreparedQuery { id: Id::default(), record: Query::default(), body }
     }
 
     /// Resolves a query for an HTTP request.
     pub fn find_or_404(state: &'a State, name: &str) -> Result<PreparedQuery<'a>, ApiError> {
-        let query = PreparedQuery::find(state, name).map_err(|error| ApiError::new(500, error))?;
-        query.ok_or_else(|| ApiError::new(404, NOT_FOUND))
+        PreparedQuery::find(state, name).map_err(server_error)?.ok_or_else(|| ApiError::new(404, NOT_FOUND))
     }
 
     /// Builds the calls that try this query in its failover datacenters until one returns an instance. Returns `None` if the
@@ -59,32 +58,28 @@ impl<'a> PreparedQuery<'a> {
     pub fn failover_calls(&self, datacenters: &Datacenters, token: &str, params: &str) -> Option<CallPlan> {
         let failover = &self.body["Service"]["Failover"];
         let list = |name: &str| failover[name].as_array().into_iter().flatten();
-        let nearest = datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
-        let configured =
+        let nearest_names = datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
+        let configured_names =
             list("Datacenters").chain(list("Targets").map(|target| &target["Datacenter"])).filter_map(Value::as_str);
         let mut names: Vec<&str> = Vec::new();
-        for name in nearest.chain(configured).filter(|name| datacenters.remote_names().any(|remote| remote == *name)) {
+        for name in nearest_names
+            .chain(configured_names)
+            .filter(|name| datacenters.remote_names().any(|remote| remote == *name))
+        {
             if !names.contains(&name) {
                 names.push(name);
             }
         }
         names.first()?;
         let body = json!({"Service": self.body["Service"], "DNS": self.body["DNS"]}).to_string();
+        let headers = [("X-Consul-Token", self.token().unwrap_or(token))];
         let calls = names.iter().zip(1..).filter_map(|(datacenter, attempt)| {
-            datacenters.build_call(
-                datacenter,
-                &format!("{REMOTE_EXECUTE}?failovers={attempt}&{params}"),
-                &[("X-Consul-Token", self.token().unwrap_or(token))],
-                body.as_bytes(),
-            )
+            let request_line = format!("{REMOTE_EXECUTE}?failovers={attempt}&{params}");
+            datacenters.build_call(datacenter, &request_line, &headers, body.as_bytes())
         });
+        let queue = calls.collect();
         let has_nodes = |response: &Value| response["Nodes"].get(0).is_some();
-        Some(CallPlan {
-            queue: calls.collect(),
-            is_read_only: true,
-            timeout: FAILOVER_TIMEOUT,
-            validator: Some(has_nodes),
-        })
+        Some(CallPlan { queue, is_read_only: true, timeout: FAILOVER_TIMEOUT, validator: Some(has_nodes) })
     }
 
     fn service_field(&self, name: &str) -> &str {
@@ -121,9 +116,7 @@ impl<'a> PreparedQuery<'a> {
         let is_healthy = |status: &str| status == "passing" || !only_passing && status != "critical";
         let mut checks = instance_checks(state, node.name, service.id);
         let has_meta = |key: &str, body: &str| {
-            let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else {
-                return true;
-            };
+            let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else { return true };
             let meta = &parse_fields(body)["Meta"];
             pairs.iter().all(|(name, value)| meta.get(name) == Some(value))
         };
@@ -140,15 +133,12 @@ impl<'a> PreparedQuery<'a> {
     }
 
     pub fn put(&self, out: &mut Vec<u8>) {
-        put_query(out, &self.id, &self.record, |out| {
-            let mut body = ObjectWriter::begin(out);
-            self.body.iter().for_each(|(name, value)| put_value(body.field(name), value));
-            body.end();
-        });
+        let json = to_json_text(|out| put_value(out, &self.body.clone().into()));
+        put_query(out, &self.id, &Query { body: &json[1..json.len() - 1], ..self.record });
     }
 }
 
-pub fn render_template(body: &mut Map<String, Value>, prefix: &str, name: &str) -> Result<(), String> {
+pub fn render_template(body: &mut JsonObject, prefix: &str, name: &str) -> Result<(), String> {
     let template = body["Template"].clone();
     if template["Type"] != "name_prefix_match" {
         return Err(format!("Bad Template.Type '{}'", template["Type"].as_str().unwrap_or_default()));

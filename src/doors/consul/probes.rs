@@ -18,11 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_base::{Nanos, NodeId};
 use quorate_door::probe::AddressPolicy;
-use quorate_door::{ClusterView, Consistency, Cx, SessionAccess};
-use quorate_realms::catalog::ops::{Op, WRITE};
+use quorate_door::{Consistency, Cx, SessionAccess};
+use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::owners::owners;
 use quorate_realms::catalog::records::{Check, Id, Node};
 use quorate_realms::catalog::topics::Topic;
@@ -35,7 +35,9 @@ use crate::config::{AclMode, Config};
 use crate::context::Context;
 use crate::definitions::OUTPUT_MAX;
 use crate::inbox::ProbeResult;
-use crate::ops::{Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, catalog_write};
+use crate::ops::{
+    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog, write_ops,
+};
 use crate::{host, tokens};
 
 /// The interval of catalog polls and heartbeats. A server counts as dead after it misses four heartbeats.
@@ -69,19 +71,22 @@ pub struct Maintainer {
     last_scan: (u64, Nanos),
     scan: Option<Scan>,
     trackers: BTreeMap<Key, CheckTracker>,
+    /// The checks that wait for their next probe, ordered by due time.
     queue: BTreeSet<(Nanos, Key)>,
     aliases: BTreeSet<Key>,
+    /// The catalog index at which the aliases were last evaluated.
     aliases_index: u64,
     /// The state against which aliases are being evaluated, and the next alias.
     alias_scan: Option<(Arc<State>, Key)>,
     /// The number of probes started.
     probe_count: u64,
     probe_slots: ProbeSlots,
-    /// The number of probe result commands submitted. `completed` counts those whose outcome has arrived. `completed_at_read` is
-    /// the value of `completed` when the last catalog read began.
-    submitted: u64,
-    completed: u64,
-    completed_at_read: u64,
+    /// The number of commands with probe results that this server has submitted.
+    submitted_writes: u64,
+    /// The number of those commands whose outcome has arrived.
+    completed_writes: u64,
+    /// The value of `completed_writes` when the last catalog read began.
+    completed_writes_at_read: u64,
     /// The deadline for stopping, once the server is leaving.
     stop_deadline: Option<Nanos>,
 }
@@ -92,15 +97,11 @@ struct Scan {
     /// The number of this server's result commands that `state` reflects.
     applied_writes: u64,
     start_key: Key,
-    assigned: BTreeSet<Key>,
+    assigned_keys: BTreeSet<Key>,
 }
 
 fn split_key(key: &[u8]) -> (&str, &str) {
     std::str::from_utf8(key).ok().and_then(|key| key.split_once('\0')).unwrap_or_default()
-}
-
-fn is_member(cluster_view: &ClusterView, node: NodeId) -> bool {
-    cluster_view.members.iter().any(|member| member.node == node)
 }
 
 impl Maintainer {
@@ -133,12 +134,10 @@ impl Maintainer {
         if !self.is_polling && self.next_poll <= now {
             self.next_poll = now.plus(POLL_INTERVAL);
             sessions.with_door_context(|cx| {
-                let cluster_view = cx.cluster_view();
-                let is_serving = cluster_view.leader.is_some() && is_member(cluster_view, cluster_view.node_id);
-                if is_serving {
+                if cx.cluster_view().leader.is_some() && cx.cluster_view().local_member().is_some() {
                     self.is_polling = true;
-                    self.completed_at_read = self.completed;
-                    cx.read(RealmId::Catalog, Consistency::Local, TOKEN_MAINTAINER, |out| out.push(QUERY_STATE));
+                    self.completed_writes_at_read = self.completed_writes;
+                    read_catalog(cx, Consistency::Local, TOKEN_MAINTAINER, QUERY_STATE);
                 }
             });
         }
@@ -147,16 +146,15 @@ impl Maintainer {
     /// Records the departure, so that other servers do not report a failure, and then stops the server.
     fn leave<S>(&mut self, now: Nanos, config: &Config, sessions: &mut impl SessionAccess<S>) {
         if let Some(deadline) = self.stop_deadline {
-            return if deadline <= now {
-                self.stop(config)
-            };
+            if deadline <= now {
+                self.stop(config);
+            }
+            return;
         }
         self.stop_deadline = Some(now.plus(LEAVE_TIMEOUT));
         let mut ops = Ops::new([0; 16], None);
         host::record_leave(&self.local_name, &mut ops);
-        sessions.with_door_context(|cx| {
-            cx.write(&catalog_write(WRITE), TOKEN_LEAVE, |out| out.extend_from_slice(&ops.payload));
-        });
+        sessions.with_door_context(|cx| write_ops(cx, TOKEN_LEAVE, &ops.payload));
     }
 
     pub fn stop(&mut self, config: &Config) {
@@ -184,8 +182,8 @@ impl Maintainer {
             && (state.topic_index(Topic::Probes) != scanned_index || scanned_at.plus(FULL_SCAN_INTERVAL) <= now)
         {
             self.last_scan = (state.topic_index(Topic::Probes), now);
-            let (state, applied_writes) = (state.clone(), self.completed_at_read);
-            self.scan = Some(Scan { state, applied_writes, start_key: Key::new(), assigned: BTreeSet::new() });
+            let (state, applied_writes) = (state.clone(), self.completed_writes_at_read);
+            self.scan = Some(Scan { state, applied_writes, start_key: Key::new(), assigned_keys: BTreeSet::new() });
         }
         let change_index = state.topic_index(Topic::Checks).max(state.topic_index(Topic::Services));
         if self.alias_scan.is_none() && std::mem::replace(&mut self.aliases_index, change_index) != change_index {
@@ -212,7 +210,7 @@ impl Maintainer {
         }
         tokens::register_builtins(config, state, &mut ops);
         if ops.iter().next().is_some() && !std::mem::replace(&mut self.is_registering, true) {
-            cx.write(&catalog_write(WRITE), TOKEN_REGISTRATION, |out| out.extend_from_slice(&ops.payload));
+            write_ops(cx, TOKEN_REGISTRATION, &ops.payload);
         }
     }
 
@@ -223,7 +221,7 @@ impl Maintainer {
     /// Handles the outcome of a probe result command. Schedules a new scan if the command failed (on full disks) or its outcome
     /// is unknown.
     pub fn on_results_written(&mut self, is_applied: bool) {
-        self.completed += 1;
+        self.completed_writes += 1;
         if !is_applied {
             self.last_scan = (0, Nanos(0));
         }
@@ -241,7 +239,7 @@ impl Maintainer {
             let is_local = |owner: &&str| *owner == self.local_name;
             if !check.probe.is_empty() && owners(&servers, node, check.id).iter().flatten().any(is_local) {
                 self.track(now, config, &scan, &key, &check);
-                scan.assigned.insert(key.clone());
+                scan.assigned_keys.insert(key.clone());
             }
             scan.start_key = key;
         }
@@ -249,8 +247,9 @@ impl Maintainer {
             self.scan = Some(scan);
             return;
         }
-        let unassigned: Vec<Key> = self.trackers.keys().filter(|key| !scan.assigned.contains(*key)).cloned().collect();
-        unassigned.iter().for_each(|key| self.untrack(key));
+        let unassigned_keys: Vec<Key> =
+            self.trackers.keys().filter(|key| !scan.assigned_keys.contains(*key)).cloned().collect();
+        unassigned_keys.iter().for_each(|key| self.untrack(key));
     }
 
     /// Starts or keeps tracking a check that is assigned to this server.
@@ -259,8 +258,8 @@ impl Maintainer {
         let Some(node) = scan.state.node(node) else { return };
         let is_same = |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
         if let Some(tracker) = self.trackers.get_mut(key).filter(is_same) {
-            // If the stored status differs from ours, either the state lacks our last write or a client has overwritten the
-            // status. Scan again to find out which.
+            // The stored status can differ from the tracker's because the state lacks this server's last write, or because a
+            // client has overwritten the status. A later scan distinguishes the two cases.
             if !tracker.reconcile(check, scan.applied_writes) {
                 self.last_scan = (0, Nanos(0));
             }
@@ -295,8 +294,7 @@ impl Maintainer {
     fn start_due_probes(&mut self, now: Nanos, config: &Config) {
         let Some(hooks) = config.hooks else { return };
         for _ in 0..CHECKS_PER_TURN {
-            let Some((time, _)) = self.queue.first() else { return };
-            if *time > now {
+            if self.queue.first().is_none_or(|(due_at, _)| *due_at > now) {
                 return;
             }
             let Some((_, key)) = self.queue.pop_first() else { return };
@@ -341,17 +339,15 @@ impl Maintainer {
 
     fn write_results<S>(&mut self, updates: Vec<(Key, String, String)>, sessions: &mut impl SessionAccess<S>) {
         for updates in updates.chunks(RESULTS_PER_COMMAND) {
-            self.submitted += 1;
+            self.submitted_writes += 1;
             let mut ops = Ops::new([0; 16], None);
             for (key, status, output) in updates {
-                self.trackers.get_mut(key).into_iter().for_each(|tracker| tracker.last_command = self.submitted);
+                self.trackers.get_mut(key).into_iter().for_each(|tracker| tracker.last_command = self.submitted_writes);
                 let (node, id) = split_key(key);
                 let output = &output[..output.floor_char_boundary(OUTPUT_MAX + 512)];
                 ops.push(&Op::ProbeResult(&self.local_name, node, Check { id, status, output, ..Check::default() }));
             }
-            sessions.with_door_context(|cx| {
-                cx.write(&catalog_write(WRITE), TOKEN_PROBE_RESULTS, |out| out.extend_from_slice(&ops.payload));
-            });
+            sessions.with_door_context(|cx| write_ops(cx, TOKEN_PROBE_RESULTS, &ops.payload));
         }
     }
 }

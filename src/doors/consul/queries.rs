@@ -1,33 +1,18 @@
 //! `/v1/query`: creates, reads, updates and deletes prepared queries.
 
 use quorate_base::parse_duration_or_zero;
-use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Id, Query};
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::topics::{Notification, Topic};
-use quorate_realms::catalog::{State, format_uuid};
-use serde_json::{Map, Value};
+use serde_json::Map;
 
-use crate::context::Context;
-use crate::error::{ApiError, decode_error};
 use crate::execute::execute;
-use crate::json::ObjectWriter;
-use crate::lists::ListSource;
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
+use crate::prelude::*;
 use crate::prepared::{META, NOT_FOUND, PreparedQuery, render_template};
-use crate::progress::{Progress, ReadResult, ready};
 use crate::query_permissions;
 use crate::records::{REDACTED, parse_fields, parse_uuid};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
-
-fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
-    reply.block_on(request, state.topic_index(Topic::Queries), &[Notification::Topic(Topic::Queries as u8)])
-}
 
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(block_on(request, state, reply));
+    ready!(reply.block_on_topic(request, state, Topic::Queries));
     reply.list(request, &[], &ListSource::by_names(state, TableId::Queries, &[]), |rows, id, record| {
         let query = Query::open(record).filter(|query| query_permissions::is_listed(context, query));
         if let (Some(id), Some(query)) = (id.last_chunk(), query) {
@@ -39,17 +24,16 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
 /// Handles `/v1/query/ID`, `/v1/query/NAME/execute` and `/v1/query/NAME/explain`.
 pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing query")?;
+    reply.set_index(1);
     if let Some(name) = name.strip_suffix("/execute") {
-        reply.set_index(1);
         return execute(request, context, state, &PreparedQuery::find_or_404(state, name)?, reply);
     }
-    reply.set_index(1);
     if let Some(name) = name.strip_suffix("/explain") {
-        let mut prepared = PreparedQuery::find_or_404(state, name)?;
-        query_permissions::check_read(context, &prepared.record, false)?;
-        query_permissions::redact_token(context, &mut prepared.body);
+        let mut prepared_query = PreparedQuery::find_or_404(state, name)?;
+        query_permissions::check_read(context, &prepared_query.record, false)?;
+        query_permissions::redact_token(context, &mut prepared_query.body);
         let mut object = ObjectWriter::begin(&mut reply.body);
-        prepared.put(object.field("Query"));
+        prepared_query.put(object.field("Query"));
         object.fields(META);
         object.end();
         return Ok(Progress::Done);
@@ -57,23 +41,21 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
     let id = parse_id(name, "")?;
     let query = state.query(&id).ok_or_else(|| ApiError::new(404, NOT_FOUND))?;
     query_permissions::check_read(context, &query, true)?;
-    ready!(block_on(request, state, reply));
-    reply.body.push(b'[');
-    query_permissions::put_redacted(&mut reply.body, context, &id, &query);
-    reply.body.push(b']');
+    ready!(reply.block_on_topic(request, state, Topic::Queries));
+    put_list(&mut reply.body, [query], |out, query| query_permissions::put_redacted(out, context, &id, &query));
     Ok(Progress::Done)
 }
 
 fn parse_id(text: &str, prefix: &str) -> Result<Id, ApiError> {
     let invalid = || format!("{prefix}failed prepared query lookup: index error: UUID must be 36 characters");
-    parse_uuid(text).ok_or_else(|| ApiError::new(500, invalid()))
+    parse_uuid(text).ok_or_else(|| server_error(invalid()))
 }
 
 /// Returns the id in the path, if that query exists and the caller may change it.
 fn writable_query_id(request: &Request, context: &Context<'_>, state: &State) -> Result<Id, ApiError> {
     let text = request.required_name("Missing query")?;
     let id = parse_id(text, "Prepared Query lookup failed: ")?;
-    let not_found = || ApiError::new(500, format!("Cannot modify non-existent prepared query: '{text}'"));
+    let not_found = || server_error(format!("Cannot modify non-existent prepared query: '{text}'"));
     query_permissions::check_write(context, &state.query(&id).ok_or_else(not_found)?)?;
     Ok(id)
 }
@@ -81,7 +63,7 @@ fn writable_query_id(request: &Request, context: &Context<'_>, state: &State) ->
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     if schema::text(&object, "ID") != Ok("") {
-        return Err(ApiError::new(500, "ID must be empty when creating a new prepared query"));
+        return Err(server_error("ID must be empty when creating a new prepared query"));
     }
     put(&object, Verb::Set, &ops.new_id.clone(), context, state, ops)?;
     Ok(WritePlan::Commit(respond_created))
@@ -99,7 +81,7 @@ pub fn delete(request: &Request, context: &Context<'_>, state: &State, ops: &mut
 }
 
 fn put(
-    object: &Map<String, Value>,
+    object: &JsonObject,
     verb: Verb,
     id: &Id,
     context: &Context<'_>,
@@ -109,25 +91,23 @@ fn put(
     let name = schema::text(object, "Name").unwrap_or_default();
     let template = schema::get(object, "Template").as_object();
     let is_template = template.is_some_and(|template| schema::text(template, "Type") != Ok(""));
-    let is_template = is_template.into();
-    query_permissions::check_write(context, &Query { name, is_template, ..Query::default() })?;
+    query_permissions::check_write(context, &Query { name, is_template: is_template.into(), ..Query::default() })?;
     if parse_uuid(name).is_some_and(|id| state.query(&id).is_some()) {
-        let text = format!("raft apply failed: name '{name}' aliases an existing query ID");
-        return Err(ApiError::new(500, text));
+        return Err(server_error(format!("raft apply failed: name '{name}' aliases an existing query ID")));
     }
     put_definition(object, verb, id, ops)
 }
 
 /// Validates a query's definition and appends the operation that stores it.
-pub fn put_definition(object: &Map<String, Value>, verb: Verb, id: &Id, ops: &mut Ops) -> Result<(), ApiError> {
+pub fn put_definition(object: &JsonObject, verb: Verb, id: &Id, ops: &mut Ops) -> Result<(), ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
     let (name, session) = (text("Name")?, text("Session")?);
     let body = schema::normalize(schema::QUERY, object).map_err(decode_error)?;
     let mut fields = parse_fields(&body);
     let is_template = fields["Template"]["Type"] != "";
     validate(&fields, name.is_empty() && session.is_empty() && !is_template)
-        .map_err(|error| ApiError::new(500, format!("Invalid prepared query: {error}")))?;
-    let apply_error = |error: String| ApiError::new(500, format!("raft apply failed: {error}"));
+        .map_err(|error| server_error(format!("Invalid prepared query: {error}")))?;
+    let apply_error = |error: String| server_error(format!("raft apply failed: {error}"));
     if is_template {
         render_template(&mut fields, name, name)
             .map_err(|error| apply_error(format!("failed compiling template: {error}")))?;
@@ -142,19 +122,19 @@ pub fn put_definition(object: &Map<String, Value>, verb: Verb, id: &Id, ops: &mu
     Ok(())
 }
 
-fn validate(fields: &Map<String, Value>, is_unbound: bool) -> Result<(), String> {
+fn validate(fields: &JsonObject, is_unbound: bool) -> Result<(), String> {
     let (service, ttl) = (&fields["Service"], fields["DNS"]["TTL"].as_str().unwrap_or_default());
     let failover = &service["Failover"];
     let is_non_empty = |name: &str| failover[name].as_array().is_some_and(|items| !items.is_empty());
-    let nearest = failover["NearestN"].as_i64().unwrap_or(0);
+    let nearest_count = failover["NearestN"].as_i64().unwrap_or(0);
     match () {
         () if is_unbound => Err("Must be bound to a session".into()),
         () if fields["Token"] == REDACTED => {
             Err(format!("Bad Token '{REDACTED}', it looks like a query definition with a redacted token was submitted"))
         }
         () if service["Service"] == "" => Err("Must provide a Service name to query".into()),
-        () if nearest < 0 => Err(format!("Bad NearestN '{nearest}', must be >= 0")),
-        () if is_non_empty("Targets") && (nearest != 0 || is_non_empty("Datacenters")) => {
+        () if nearest_count < 0 => Err(format!("Bad NearestN '{nearest_count}', must be >= 0")),
+        () if is_non_empty("Targets") && (nearest_count != 0 || is_non_empty("Datacenters")) => {
             Err("Targets cannot be populated with NearestN or Datacenters".into())
         }
         () if !ttl.is_empty() && parse_duration_or_zero(ttl).is_err() => {
@@ -164,15 +144,11 @@ fn validate(fields: &Map<String, Value>, is_unbound: bool) -> Result<(), String>
     }
 }
 
-fn respond_created(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("raft apply failed: ")?;
-    let id = applied.body.last_chunk().ok_or_else(|| ApiError::new(500, "the query has no id"))?;
-    let mut object = ObjectWriter::begin(&mut reply.body);
-    object.text("ID", &format_uuid(id));
-    object.end();
-    Ok(())
+fn respond_created(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("raft apply failed: ")?;
+    result.respond_with_id("query", reply)
 }
 
-fn respond_changed(_: &Request, applied: &ApplyResult<'_>, _: &mut Reply) -> Result<(), ApiError> {
-    applied.check("raft apply failed: ")
+fn respond_changed(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Result<(), ApiError> {
+    result.check("raft apply failed: ")
 }

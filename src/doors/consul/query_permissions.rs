@@ -3,11 +3,12 @@
 
 use quorate_realms::catalog::records::{Id, Query};
 use quorate_realms::catalog::rules::{Access, Resource};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::context::Context;
 use crate::error::ApiError;
-use crate::records::{REDACTED, parse_fields, put_stored_query};
+use crate::json::JsonObject;
+use crate::records::{REDACTED, parse_fields, put_query};
 use crate::schema;
 
 /// The name that ACL rules apply to. A template may have an empty name, which matches all names.
@@ -38,7 +39,7 @@ pub fn check_write(context: &Context<'_>, query: &Query<'_>) -> Result<(), ApiEr
 }
 
 /// Redacts the query's token unless the caller may see it. Returns whether it was redacted.
-pub fn redact_token(context: &Context<'_>, fields: &mut Map<String, Value>) -> bool {
+pub fn redact_token(context: &Context<'_>, fields: &mut JsonObject) -> bool {
     match fields.get_mut("Token") {
         Some(Value::String(token)) if !token.is_empty() && !context.can_read_secrets() => {
             *token = REDACTED.into();
@@ -52,8 +53,8 @@ pub fn redact_token(context: &Context<'_>, fields: &mut Map<String, Value>) -> b
 pub fn put_redacted(out: &mut Vec<u8>, context: &Context<'_>, id: &Id, query: &Query<'_>) {
     let mut fields = parse_fields(query.body);
     if !redact_token(context, &mut fields) {
-        return put_stored_query(out, id, query);
+        return put_query(out, id, query);
     }
     let body = schema::normalize(schema::QUERY, &fields).unwrap_or_default();
-    put_stored_query(out, id, &Query { body: &body, ..*query });
+    put_query(out, id, &Query { body: &body, ..*query });
 }

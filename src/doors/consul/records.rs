@@ -1,26 +1,18 @@
 //! Writes the catalog's records as the JSON objects of Consul's API.
 
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::format_uuid;
-use quorate_realms::catalog::records::CRITICAL;
-use quorate_realms::catalog::records::{Check, Entry, Id, Node, Query, Service, Session};
+use quorate_realms::catalog::records::{CRITICAL, Check, Entry, Id, Node, Query, Service, Session};
+use quorate_realms::catalog::{SERF_CHECK_ID, format_uuid};
 use serde_json::{Map, Value};
 
-use crate::json::{ObjectWriter, put_base64, put_decimal, put_text, put_value};
+use crate::json::{JsonObject, ObjectWriter, put_base64, put_decimal, put_text, put_value};
 
 /// Shown in place of a secret to callers who may not write ACLs.
 pub const REDACTED: &str = "<hidden>";
 /// The output of `serfHealth` for a host that does not respond.
 pub const UNREACHABLE_OUTPUT: &str = "Agent not live or unreachable";
 
-fn put_indexes(mut object: ObjectWriter<'_>, create: u64, modify: u64) {
-    object.number("CreateIndex", create);
-    object.number("ModifyIndex", modify);
-    object.end();
-}
-
 pub fn put_entry(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
-    // This is the hot path of key reads, so it bypasses `ObjectWriter`.
+    // Key reads are a hot path, so this function bypasses `ObjectWriter`.
     out.extend_from_slice(b"{\"LockIndex\":");
     put_decimal(out, entry.lock_index);
     out.extend_from_slice(b",\"Key\":");
@@ -49,7 +41,7 @@ pub fn put_node(out: &mut Vec<u8>, node: &Node<'_>) {
     object.text("Node", node.name);
     object.text("Address", node.address);
     object.fields(node.body);
-    put_indexes(object, node.create, node.modify);
+    object.end_with_indexes(node.create, node.modify);
 }
 
 pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
@@ -58,7 +50,7 @@ pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
     object.text("Service", service.name);
     object.raw("Tags", service.tags);
     object.fields(service.body);
-    put_indexes(object, service.create, service.modify);
+    object.end_with_indexes(service.create, service.modify);
 }
 
 /// Writes a check as JSON. `service` is the check's service, or the default value for a node check.
@@ -73,7 +65,7 @@ pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Ser
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", if service.tags.is_empty() { "[]" } else { service.tags });
     object.fields(check.body);
-    put_indexes(object, check.create, check.modify);
+    object.end_with_indexes(check.create, check.modify);
 }
 
 pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
@@ -81,11 +73,11 @@ pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
     object.text("ID", &format_uuid(id));
     object.text("Node", session.node);
     object.fields(session.body);
-    put_indexes(object, session.create, session.modify);
+    object.end_with_indexes(session.create, session.modify);
 }
 
 /// Parses the fields of a record's body.
-pub fn parse_fields(body: &str) -> Map<String, Value> {
+pub fn parse_fields(body: &str) -> JsonObject {
     serde_json::from_str(&format!("{{{body}}}")).unwrap_or_default()
 }
 
@@ -103,40 +95,26 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     object.raw("ServiceTags", service.tags);
     let mut service_fields = parse_fields(service.body);
     // This endpoint always includes these fields, and shows missing metadata as an empty object.
-    for (name, default) in
-        [("Kind", Value::from("")), ("Port", 0.into()), ("SocketPath", "".into()), ("Meta", Map::new().into())]
-    {
-        service_fields
-            .entry(name)
-            .and_modify(|value| {
-                if value.is_null() {
-                    *value = default.clone()
-                }
-            })
-            .or_insert(default);
+    let defaults = [("Kind", "".into()), ("Port", 0.into()), ("SocketPath", "".into()), ("Meta", Map::new().into())];
+    for (name, default) in defaults {
+        let value = service_fields.entry(name).or_insert(Value::Null);
+        if value.is_null() {
+            *value = default;
+        }
     }
     service_fields.remove("PeerName");
     for (name, value) in service_fields {
         put_value(object.field(&format!("Service{name}")), &value);
     }
-    put_indexes(object, service.create, service.modify);
+    object.end_with_indexes(service.create, service.modify);
 }
 
-/// Writes a query as JSON. `body` writes an object with the fields of its definition.
-pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>, body: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &format_uuid(id));
     object.text("Name", query.name);
-    let mut fields = Vec::new();
-    body(&mut fields);
-    object.fields(std::str::from_utf8(&fields[1..fields.len() - 1]).expect("JSON is text"));
-    object.number("CreateIndex", query.create);
-    object.number("ModifyIndex", query.modify);
-    object.end();
-}
-
-pub fn put_stored_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
-    put_query(out, id, query, |out| out.extend_from_slice(format!("{{{}}}", query.body).as_bytes()));
+    object.fields(query.body);
+    object.end_with_indexes(query.create, query.modify);
 }
 
 /// Parses a UUID. Returns `None` if it is malformed.

@@ -16,9 +16,9 @@ const ROUND_INTERVAL: Nanos = Nanos(10_000_000);
 #[derive(Default)]
 pub struct RefreshBatcher {
     /// Recent updates: arrival time, timer, and the payload of the equivalent write.
-    recent: VecDeque<(Nanos, u64, Vec<u8>)>,
+    recent_updates: VecDeque<(Nanos, u64, Vec<u8>)>,
     /// The connections and timers for the next round.
-    queued: Vec<(ConnId, u64)>,
+    next_round: Vec<(ConnId, u64)>,
     /// The connection of the last round, if that round had only one update.
     last_conn: Option<ConnId>,
     not_before: Nanos,
@@ -29,20 +29,20 @@ impl RefreshBatcher {
         if self.last_conn == Some(conn) {
             self.not_before = now;
         }
-        self.queued.push((conn, timer));
+        self.next_round.push((conn, timer));
         let is_old = |(time, ..): &(Nanos, u64, Vec<u8>)| time.plus(RETENTION) < now;
-        while self.recent.len() >= RECENT_MAX || self.recent.front().is_some_and(is_old) {
-            self.recent.pop_front();
+        while self.recent_updates.len() >= RECENT_MAX || self.recent_updates.front().is_some_and(is_old) {
+            self.recent_updates.pop_front();
         }
-        self.recent.push_back((now, timer, payload.to_vec()));
+        self.recent_updates.push_back((now, timer, payload.to_vec()));
     }
 
     pub fn deadline(&self) -> Nanos {
-        if self.queued.is_empty() { Nanos::MAX } else { self.not_before }
+        if self.next_round.is_empty() { Nanos::MAX } else { self.not_before }
     }
 
     pub fn take_round(&mut self, now: Nanos) -> Vec<(ConnId, u64)> {
-        let batch = std::mem::take(&mut self.queued);
+        let batch = std::mem::take(&mut self.next_round);
         self.last_conn = if let [(conn, _)] = batch[..] { Some(conn) } else { None };
         self.not_before = now.plus(ROUND_INTERVAL);
         batch
@@ -50,7 +50,7 @@ impl RefreshBatcher {
 
     /// Returns the write for the latest update of a timer that had already expired.
     pub fn take_payload(&mut self, timer: u64) -> Option<Vec<u8>> {
-        let index = self.recent.iter().rposition(|(_, entry_timer, _)| *entry_timer == timer)?;
-        self.recent.remove(index).map(|(.., payload)| payload)
+        let index = self.recent_updates.iter().rposition(|(_, entry_timer, _)| *entry_timer == timer)?;
+        self.recent_updates.remove(index).map(|(.., payload)| payload)
     }
 }

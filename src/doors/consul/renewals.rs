@@ -7,7 +7,7 @@ use quorate_door::{Cx, Outcome};
 use quorate_realms::catalog::fields::FieldReader;
 use quorate_realms::catalog::permissions::Caller;
 use quorate_realms::catalog::{format_uuid, ops, records};
-use quorate_realms::reply::{self, Status};
+use quorate_realms::reply::Status;
 
 use crate::error::ApiError;
 use crate::json::put_list;
@@ -28,7 +28,7 @@ struct Renewal {
 
 #[derive(Default)]
 pub struct RenewalBatcher {
-    queued: Vec<Renewal>,
+    next_batch: Vec<Renewal>,
     /// The renewals of each command in flight, oldest first.
     in_flight: VecDeque<Vec<Renewal>>,
     not_before: Nanos,
@@ -36,15 +36,15 @@ pub struct RenewalBatcher {
 
 impl RenewalBatcher {
     pub fn push(&mut self, conn: ConnId, caller: Option<Caller>, id: records::Id) {
-        self.queued.push(Renewal { conn, caller, id });
+        self.next_batch.push(Renewal { conn, caller, id });
     }
 
     pub fn deadline(&self) -> Nanos {
-        if self.queued.is_empty() { Nanos::MAX } else { self.not_before }
+        if self.next_batch.is_empty() { Nanos::MAX } else { self.not_before }
     }
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
-        let batch = self.queued.drain(..self.queued.len().min(BATCH_MAX)).collect::<Vec<_>>();
+        let batch = self.next_batch.drain(..self.next_batch.len().min(BATCH_MAX)).collect::<Vec<_>>();
         cx.write(&catalog_write(ops::RENEW), TOKEN_RENEWALS, |out| {
             for Renewal { caller, id, .. } in &batch {
                 Caller::write(*caller, out);
@@ -52,7 +52,7 @@ impl RenewalBatcher {
             }
         });
         self.in_flight.push_back(batch);
-        if self.queued.is_empty() {
+        if self.next_batch.is_empty() {
             self.not_before = cx.now.plus(BATCH_INTERVAL);
         }
     }
@@ -60,31 +60,18 @@ impl RenewalBatcher {
     /// Calls `respond` for each renewal of the oldest command. The reply is `None` if the outcome is unknown.
     pub fn on_outcome(&mut self, outcome: Outcome<'_>, mut respond: impl FnMut(ConnId, Option<Reply>)) {
         let batch = self.in_flight.pop_front().unwrap_or_default();
-        let result = match outcome {
-            Outcome::Done { mut reply, .. } => {
-                reply::Reply::decode(&mut reply).filter(|reply| reply.status == Status::Ok)
-            }
-            Outcome::Unknown => None,
-        };
+        let result = outcome.reply().filter(|reply| reply.status == Status::Ok);
         let mut fields = FieldReader(result.map_or(&[], |result| result.body));
         for Renewal { conn, id, .. } in batch {
-            // Each renewal has a tag: 1 for renewed, 2 for denied, anything else for not found.
+            // Each renewal has a tag: 1 for renewed, 2 for denied, and any other value for not found.
             let response = match fields.byte() {
                 Some(1) => records::Session::take(&mut fields).map(|session| {
                     let mut reply = Reply::default();
                     put_list(&mut reply.body, [session], |out, session| put_session(out, &id, &session));
                     reply
                 }),
-                Some(2) => fields.text().map(|error| {
-                    let mut reply = Reply::default();
-                    reply.set_error(ApiError::new(403, error.to_owned()));
-                    reply
-                }),
-                Some(_) => {
-                    let mut reply = Reply::default();
-                    reply.set_error(ApiError::new(404, format!("Session id '{}' not found", format_uuid(&id))));
-                    Some(reply)
-                }
+                Some(2) => fields.text().map(|error| ApiError::new(403, error.to_owned()).into()),
+                Some(_) => Some(ApiError::new(404, format!("Session id '{}' not found", format_uuid(&id))).into()),
                 None => None,
             };
             respond(conn, response);

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use quorate_base::Nanos;
 use quorate_door::ClusterView;
-use quorate_realms::catalog::topics::Notification;
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::topics::{Notification, Topic};
 use quorate_wire::chunks::{LAST_CHUNK, put_chunk};
 use quorate_wire::gzip::{Compressor, GzipStream};
 use quorate_wire::http1;
@@ -12,7 +13,7 @@ use quorate_wire::http1;
 use crate::config::AclMode;
 use crate::context::Context;
 use crate::cursor::{ArchiveCursor, ListCursor};
-use crate::error::{ApiError, TEXT, put_api_headers};
+use crate::error::{ApiError, PLAIN_TEXT, put_api_headers};
 use crate::json::{Indenter, put_decimal};
 use crate::progress::Progress;
 use crate::request::Request;
@@ -28,7 +29,7 @@ const GZIP_MIN: usize = 1400;
 const COMPRESSOR_BYTES: usize = 320 << 10;
 
 /// A response under construction.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Reply {
     /// The HTTP status. 0 means 200.
     pub status: u16,
@@ -37,6 +38,7 @@ pub struct Reply {
     pub body: Vec<u8>,
     /// The value of `X-Consul-Index`. Only reads have one.
     index: Option<u64>,
+    /// Whether `index` can decrease. See `block_on_unordered`.
     is_unordered: bool,
     /// The requested record does not exist.
     pub is_missing: bool,
@@ -89,6 +91,14 @@ pub struct NodeStatus<'a> {
     pub acl_mode: AclMode,
 }
 
+impl From<ApiError> for Reply {
+    fn from(error: ApiError) -> Reply {
+        let mut reply = Reply::default();
+        reply.set_error(error);
+        reply
+    }
+}
+
 impl Reply {
     /// The memory used by the buffered body and the cursors.
     pub fn memory_bytes(&self) -> usize {
@@ -105,25 +115,21 @@ impl Reply {
         if request.index == 0 || request.is_wait_over || index > request.index {
             return Progress::Done;
         }
-        let mut encoded = Vec::new();
-        notifications.iter().for_each(|notification| notification.write(&mut encoded));
-        Progress::Wait(encoded)
+        let mut encoded_notifications = Vec::new();
+        notifications.iter().for_each(|notification| notification.write(&mut encoded_notifications));
+        Progress::Wait(encoded_notifications)
     }
 
-    /// Like `block_on`, for indexes that are not monotonic: any different index counts as a change.
-    pub fn block_on_unordered(
-        &mut self,
-        request: &Request,
-        index: u64,
-        notifications: &[Notification<'_>],
-    ) -> Progress {
+    /// Like `block_on`, for data that any change to the topic may affect.
+    pub fn block_on_topic(&mut self, request: &Request, state: &State, topic: Topic) -> Progress {
+        self.block_on(request, state.topic_index(topic), &[Notification::Topic(topic as u8)])
+    }
+
+    /// Like `block_on_topic`, for an index that is not monotonic: any different index counts as a change.
+    pub fn block_on_unordered(&mut self, request: &Request, index: u64, topic: Topic) -> Progress {
         self.is_unordered = true;
-        let has_changed = index != request.index;
-        self.block_on(
-            &Request { index: if has_changed { 0 } else { request.index }, ..request.clone() },
-            index,
-            notifications,
-        )
+        let request = Request { index: if index == request.index { index } else { 0 }, ..request.clone() };
+        self.block_on(&request, index, &[Notification::Topic(topic as u8)])
     }
 
     /// Writes the next part of a snapshot with `step`, which returns true after the last part.
@@ -150,7 +156,7 @@ impl Reply {
     /// Replaces the status and body with an error. The headers set so far are kept.
     pub fn set_error(&mut self, error: ApiError) {
         self.status = error.status;
-        self.content_type = TEXT;
+        self.content_type = PLAIN_TEXT;
         self.headers.extend(error.header.map(|(name, value)| (name, value.into())));
         self.body = error.text.into_owned().into_bytes();
     }
@@ -169,11 +175,8 @@ impl Reply {
     pub fn report_filtered(&mut self, request: &Request, context: &Context<'_>) {
         let is_reported = self.headers.iter().any(|(name, _)| *name == FILTERED_HEADER);
         // `/v1/txn` gets no header, because a transaction reports hidden rows in its body.
-        if context.authorizer.has_filtered()
-            && !request.token.is_empty()
-            && !is_reported
-            && request.route.path != "/v1/txn"
-        {
+        let is_txn = request.route.path == "/v1/txn";
+        if context.authorizer.has_filtered() && !request.token.is_empty() && !is_reported && !is_txn {
             self.add_header(FILTERED_HEADER, "true");
         }
     }
@@ -184,7 +187,7 @@ impl Reply {
     }
 
     /// Appends the head of a chunked response.
-    pub fn begin_stream(&self, acl_mode: AclMode, out: &mut Vec<u8>) {
+    pub fn begin_stream(acl_mode: AclMode, out: &mut Vec<u8>) {
         http1::put_status(out, 200);
         put_api_headers(acl_mode, out);
         http1::put_header(out, "Transfer-Encoding", b"chunked");
@@ -234,7 +237,7 @@ impl Reply {
             out.extend_from_slice(b"Content-Encoding: gzip\r\n");
         }
         // Send the content type if there is a body, and also for an empty value that was read with `?raw`.
-        if !self.body.is_empty() || !self.content_type.is_empty() && self.content_type != TEXT {
+        if !self.body.is_empty() || !self.content_type.is_empty() && self.content_type != PLAIN_TEXT {
             let content_type = if self.content_type.is_empty() { JSON } else { self.content_type };
             http1::put_header(out, "Content-Type", content_type.as_bytes());
         }
@@ -250,14 +253,9 @@ impl Reply {
     }
 
     /// Writes the headers that report a read's index, consistency and staleness.
-    fn put_read_headers(
-        &self,
-        request: &Request,
-        NodeStatus { cluster_view, now, .. }: NodeStatus<'_>,
-        index: u64,
-        out: &mut Vec<u8>,
-    ) {
-        let is_error = self.content_type == TEXT;
+    fn put_read_headers(&self, request: &Request, status: NodeStatus<'_>, index: u64, out: &mut Vec<u8>) {
+        let NodeStatus { cluster_view, now, .. } = status;
+        let is_error = self.content_type == PLAIN_TEXT;
         if !is_error
             && ["/v1/catalog/", "/v1/health/", "/v1/query/"].iter().any(|prefix| request.route.path.starts_with(prefix))
         {

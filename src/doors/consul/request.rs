@@ -10,7 +10,7 @@ use quorate_realms::catalog::rules::{Access, Resource};
 use quorate_wire::http1::{self, Headers, accepts_gzip, percent_decode};
 
 use crate::datacenters::FORWARDED_HEADER;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_request, server_error};
 
 /// The maximum and the default of the `wait` parameter.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
@@ -33,7 +33,7 @@ pub struct Endpoint {
     pub permission: Permission,
 }
 
-/// The client's address. Handlers must read it through `Request::client_ip`.
+/// The client's address. The wrapper is opaque, so that handlers must read the address through `Request::client_ip`.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(IpAddr);
 
@@ -42,7 +42,7 @@ pub const AGENT_HEADER: &str = "X-Quorate-Agent";
 /// The header for the server's admin token, which a request may carry in addition to an ACL token.
 pub const ADMIN_TOKEN_HEADER: &str = "X-Quorate-Admin-Token";
 
-/// How a request has reached this server. Clients can forge this, so it must never widen their permissions.
+/// How a request has reached this server. Clients can forge this value, so it must never widen their permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Via {
     Direct,
@@ -57,7 +57,7 @@ pub enum Via {
 #[derive(Clone, Debug)]
 pub struct Request {
     pub route: Endpoint,
-    /// Set once the route's handler has turned out to need the state. See `routes::action`.
+    /// Set after the route's handler has returned `WritePlan::NeedsState`. See `routes::action`.
     pub needs_state: bool,
     pub via: Via,
     /// The percent-decoded path. The route's argument starts at `key_offset`.
@@ -68,25 +68,24 @@ pub struct Request {
     pub(super) params: Vec<[u32; 3]>,
     pub body: Vec<u8>,
     pub accepts_gzip: bool,
-    /// The client uses HTTP/1.0.
     pub is_http10: bool,
     /// The secret of the caller's token. Empty for anonymous callers.
     pub token: String,
     /// The value of the header `ADMIN_TOKEN_HEADER`.
     pub admin_token: String,
-    /// The local state was not sufficient, so the request is being retried with a linearizable read.
+    /// Whether the request is being retried with a linearizable read, because the local state may be stale.
     pub is_retry: bool,
     pub(super) client_address: ClientAddress,
     pub received_at: Nanos,
     /// The index that a blocking query has already seen. 0 for other requests.
     pub index: u64,
-    /// The record did not exist when the wait began, so its continued absence is not a change.
+    /// Whether the record was missing when the wait began. If so, its continued absence is not a change.
     pub was_missing: bool,
-    /// The wait has ended: respond even if nothing has changed.
+    /// Whether the wait has ended. If so, the handler responds even if nothing has changed.
     pub is_wait_over: bool,
-    /// The request is served from this server's state, however stale.
+    /// Whether the request is served from this server's state, which may be stale.
     pub is_stale: bool,
-    /// The client prefers plain text to JSON.
+    /// Whether the client prefers plain text to JSON.
     pub accepts_text: bool,
     /// The timer that this request has already reset, or 0. See `WritePlan::ResetTimer`.
     pub reset_timer: u64,
@@ -146,12 +145,12 @@ fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> 
             () if !headers.get(header).is_empty() => format!("header: {header:?}"),
             () => continue,
         };
-        return Err(ApiError::new(400, format!("Invalid {kind} - {feature} are a Consul Enterprise feature")));
+        return Err(bad_request(format!("Invalid {kind} - {feature} are a Consul Enterprise feature")));
     }
     Ok(())
 }
 
-/// Strips the scheme and host, which clients include when they talk to a proxy.
+/// Strips the scheme and host, which clients include in requests to a proxy.
 pub fn origin_form(target: &str) -> &str {
     let after_scheme = ["http://", "https://"].iter().find_map(|scheme| target.strip_prefix(scheme));
     after_scheme.map_or(target, |rest| rest.find(['/', '?']).map_or("/", |offset| &rest[offset..]))
@@ -238,15 +237,20 @@ impl Request {
             accepts_text,
             reset_timer: 0,
         };
-        let query_token = request.param("token").filter(|token| !token.is_empty()).map(Cow::into_owned);
+        let query_token = request.non_empty_param("token").map(Cow::into_owned);
         request.token = query_token.unwrap_or_else(|| token_from_headers(http.headers).into_owned());
-        request.index = request.number_param("index").map_err(|_| ApiError::new(400, "Invalid index"))?.unwrap_or(0);
+        request.index = request.number_param("index").map_err(|_| bad_request("Invalid index"))?.unwrap_or(0);
         Ok(request)
     }
 
     /// The route's argument: the rest of the path after the route's prefix.
     pub fn key(&self) -> &[u8] {
         &self.path[self.key_offset..]
+    }
+
+    /// Like `key`, but as text. Invalid UTF-8 is replaced.
+    pub fn key_text(&self) -> Cow<'_, str> {
+        String::from_utf8_lossy(self.key())
     }
 
     /// The method and target, for forwarding the request.
@@ -257,9 +261,9 @@ impl Request {
     /// The route's argument as a string. `missing_message` is the error text if it is empty.
     pub fn required_name(&self, missing_message: &'static str) -> Result<&str, ApiError> {
         match std::str::from_utf8(self.key()) {
-            Ok("") => Err(ApiError::new(400, missing_message)),
+            Ok("") => Err(bad_request(missing_message)),
             Ok(name) => Ok(name),
-            Err(_) => Err(ApiError::new(400, "a name must be UTF-8")),
+            Err(_) => Err(bad_request("a name must be UTF-8")),
         }
     }
 
@@ -280,6 +284,11 @@ impl Request {
         self.param_values(name).next()
     }
 
+    /// The parameter's first value, unless that value is empty.
+    pub fn non_empty_param(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.param(name).filter(|value| !value.is_empty())
+    }
+
     pub fn param_values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
         self.params().filter(move |(key, _)| *key == name).map(|(_, value)| {
             let is_unescaped = !value.bytes().any(|byte| matches!(byte, b'%' | b'+'));
@@ -294,7 +303,7 @@ impl Request {
         if text.is_empty() && name == "index" {
             return Ok(None);
         }
-        let invalid = |_| ApiError::new(500, format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
+        let invalid = |_| server_error(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
         text.parse().map(Some).map_err(invalid)
     }
 
@@ -306,34 +315,30 @@ impl Request {
         let mut pairs: Vec<_> = self.params().collect();
         pairs.sort_by_key(|(name, _)| *name);
         let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        Err(ApiError::new(400, format!("Conflicting flags: {}", pairs.join("&"))))
+        Err(bad_request(format!("Conflicting flags: {}", pairs.join("&"))))
     }
 
-    /// Returns the consistency level that the request needs. `age` is the time since this server last heard from the leader,
-    /// which is compared with `?max_stale`.
+    /// Returns the consistency level that the request needs. `age` is the time since this server had contact with the
+    /// leader. It is compared with `?max_stale`.
     pub fn consistency_level(&self, age: Nanos) -> Result<Consistency, ApiError> {
         if self.query.is_empty() {
             return Ok(Consistency::Linearizable);
         }
-        let invalid = |text: String| ApiError::new(400, text);
         let mut max_stale = Nanos(0);
-        if let Some(text) = self.param("max_stale").filter(|text| !text.is_empty()) {
+        if let Some(text) = self.non_empty_param("max_stale") {
             max_stale =
-                parse_duration_or_zero(&text).map_err(|_| invalid(format!("Invalid max_stale value {text:?}")))?;
+                parse_duration_or_zero(&text).map_err(|_| bad_request(format!("Invalid max_stale value {text:?}")))?;
         }
         let allows_stale = self.has_param("stale") || max_stale > Nanos(0);
         for (is_set, name) in [(allows_stale, "stale"), (self.has_param("cached"), "cached")] {
             if is_set && self.has_param("consistent") {
-                return Err(invalid(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")));
+                return Err(bad_request(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")));
             }
         }
         self.wait_timeout()?;
         let is_fresh_enough = max_stale == Nanos(0) || age <= max_stale;
-        Ok(if allows_stale && is_fresh_enough || self.is_cached() {
-            Consistency::Local
-        } else {
-            Consistency::Linearizable
-        })
+        let is_local = allows_stale && is_fresh_enough || self.is_cached();
+        Ok(if is_local { Consistency::Local } else { Consistency::Linearizable })
     }
 
     /// Whether the client accepts a response from an agent's cache. The server's local state serves as that cache.
@@ -343,9 +348,9 @@ impl Request {
 
     /// The timeout of a blocking query.
     pub fn wait_timeout(&self) -> Result<Nanos, ApiError> {
-        let Some(text) = self.param("wait").filter(|text| !text.is_empty()) else { return Ok(DEFAULT_WAIT) };
+        let Some(text) = self.non_empty_param("wait") else { return Ok(DEFAULT_WAIT) };
         let text = text.strip_prefix('-').map_or(&*text, |_| "0");
-        let wait = parse_duration_or_zero(text).map_err(|_| ApiError::new(400, "Invalid wait time"))?;
+        let wait = parse_duration_or_zero(text).map_err(|_| bad_request("Invalid wait time"))?;
         Ok(if wait == Nanos(0) { DEFAULT_WAIT } else { wait.min(WAIT_MAX) })
     }
 
@@ -387,12 +392,8 @@ mod tests {
     #[test]
     fn query_parameters_are_parsed() {
         let parse = |query: &str| {
-            let to_usize = |offset: [u32; 3]| offset.map(|offset| offset as usize);
-            split_query(query)
-                .into_iter()
-                .map(to_usize)
-                .map(|[a, b, c]| format!("{}|{}", &query[a..b], &query[b..c]))
-                .collect::<Vec<_>>()
+            let offsets = split_query(query).into_iter().map(|param| param.map(|offset| offset as usize));
+            Vec::from_iter(offsets.map(|[start, name, end]| format!("{}|{}", &query[start..name], &query[name..end])))
         };
         assert_eq!(parse("stale&&index=7&a=b=c&=x&"), ["stale|", "index|=7", "a|=b=c", "|=x"]);
         assert_eq!(parse(""), [""; 0]);

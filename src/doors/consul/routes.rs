@@ -79,9 +79,9 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/session/node/", Permission(Session, ToRead), Read(sessions::list_for_node)),
     route("GET", "/v1/session/list", Permission(Session, ToRead), Read(sessions::list)),
     route("PUT", "/v1/txn", Permission(Key, ToWrite), Write(txn::run)),
-    route("PUT", "/v1/agent/check/pass/", Permission(Service, ToWrite), Refresh(checks::pass)),
-    route("PUT", "/v1/agent/check/warn/", Permission(Service, ToWrite), Refresh(checks::warn)),
-    route("PUT", "/v1/agent/check/fail/", Permission(Service, ToWrite), Refresh(checks::fail)),
+    route("PUT", "/v1/agent/check/pass/", Permission(Service, ToWrite), Refresh(checks::set_status)),
+    route("PUT", "/v1/agent/check/warn/", Permission(Service, ToWrite), Refresh(checks::set_status)),
+    route("PUT", "/v1/agent/check/fail/", Permission(Service, ToWrite), Refresh(checks::set_status)),
     route("PUT", "/v1/agent/check/update/", Permission(Service, ToWrite), Refresh(checks::update)),
     route("PUT", "/v1/agent/check/register", Permission(Service, ToWrite), ReadWrite(checks::register)),
     route("PUT", "/v1/agent/check/deregister/", Permission(Service, ToWrite), ReadWrite(checks::deregister)),
@@ -149,22 +149,22 @@ pub static ROUTES: &[Route] = &[
     route("POST", "/v1/peering/establish", Permission(Public, ToRead), Local(unsupported::peering_disabled)),
     route("PUT", "/v1/acl/bootstrap", Permission(Public, ToWrite), ReadWrite(tokens::bootstrap)),
     route("GET", "/v1/acl/replication", Permission(Public, ToRead), Local(tokens::replication)),
-    route("GET", "/v1/acl/tokens", Permission(Acl, ToRead), Read(acl::list_tokens)),
+    route("GET", "/v1/acl/tokens", Permission(Acl, ToRead), Read(acl::list)),
     route("PUT", "/v1/acl/token", Permission(Acl, ToWrite), ReadWrite(tokens::put_token)),
     route("GET", "/v1/acl/token/self", Permission(Public, ToRead), Read(acl::read_self)),
-    route("GET", "/v1/acl/token/", Permission(Acl, ToRead), Read(acl::read_token)),
+    route("GET", "/v1/acl/token/", Permission(Acl, ToRead), Read(acl::read)),
     route("PUT", "/v1/acl/token/", Permission(Acl, ToWrite), ReadWrite(tokens::put_token)),
-    route("DELETE", "/v1/acl/token/", Permission(Acl, ToWrite), ReadWrite(tokens::delete_token)),
-    route("GET", "/v1/acl/policies", Permission(Acl, ToRead), Read(acl::list_policies)),
-    route("PUT", "/v1/acl/policy", Permission(Acl, ToWrite), ReadWrite(acl::put_policy)),
-    route("GET", "/v1/acl/policy/", Permission(Acl, ToRead), Read(acl::read_policy)),
-    route("PUT", "/v1/acl/policy/", Permission(Acl, ToWrite), ReadWrite(acl::put_policy)),
-    route("DELETE", "/v1/acl/policy/", Permission(Acl, ToWrite), ReadWrite(tokens::delete_policy)),
-    route("GET", "/v1/acl/roles", Permission(Acl, ToRead), Read(acl::list_roles)),
-    route("PUT", "/v1/acl/role", Permission(Acl, ToWrite), ReadWrite(acl::put_role)),
-    route("GET", "/v1/acl/role/", Permission(Acl, ToRead), Read(acl::read_role)),
-    route("PUT", "/v1/acl/role/", Permission(Acl, ToWrite), ReadWrite(acl::put_role)),
-    route("DELETE", "/v1/acl/role/", Permission(Acl, ToWrite), ReadWrite(tokens::delete_role)),
+    route("DELETE", "/v1/acl/token/", Permission(Acl, ToWrite), ReadWrite(tokens::delete)),
+    route("GET", "/v1/acl/policies", Permission(Acl, ToRead), Read(acl::list)),
+    route("PUT", "/v1/acl/policy", Permission(Acl, ToWrite), ReadWrite(acl::put)),
+    route("GET", "/v1/acl/policy/", Permission(Acl, ToRead), Read(acl::read)),
+    route("PUT", "/v1/acl/policy/", Permission(Acl, ToWrite), ReadWrite(acl::put)),
+    route("DELETE", "/v1/acl/policy/", Permission(Acl, ToWrite), ReadWrite(tokens::delete)),
+    route("GET", "/v1/acl/roles", Permission(Acl, ToRead), Read(acl::list)),
+    route("PUT", "/v1/acl/role", Permission(Acl, ToWrite), ReadWrite(acl::put)),
+    route("GET", "/v1/acl/role/", Permission(Acl, ToRead), Read(acl::read)),
+    route("PUT", "/v1/acl/role/", Permission(Acl, ToWrite), ReadWrite(acl::put)),
+    route("DELETE", "/v1/acl/role/", Permission(Acl, ToWrite), ReadWrite(tokens::delete)),
     route("GET", "/v1/acl/templated-policies", Permission(Acl, ToRead), Local(identities::list)),
     route("GET", "/v1/acl/templated-policy/name/", Permission(Acl, ToRead), Local(identities::read)),
     route("POST", "/v1/acl/templated-policy/preview/", Permission(Acl, ToRead), Local(identities::preview)),
@@ -207,20 +207,18 @@ pub fn find(method: &str, path: &[u8]) -> Result<Endpoint, ApiError> {
         true => path.starts_with(route.path.as_bytes()),
         false => path == route.path.as_bytes(),
     };
-    let Some(first) = ROUTES.iter().find(|route| is_match(route)) else {
-        return Err(unknown_path_error(path));
-    };
+    let first = ROUTES.iter().find(|route| is_match(route)).ok_or_else(|| unknown_path_error(path))?;
     let same_path = || ROUTES.iter().enumerate().filter(|(_, route)| route.path == first.path);
     if let Some((index, &Route { method, path, permission, .. })) =
         same_path().find(|(_, route)| route.method == method)
     {
         return Ok(Endpoint { index, method, path, permission });
     }
-    let allowed =
+    let allowed_methods =
         std::iter::once("OPTIONS").chain(same_path().map(|(_, route)| route.method)).collect::<Vec<_>>().join(",");
     Err(match method {
-        "OPTIONS" => ApiError::options(allowed),
-        _ => ApiError::method_not_allowed(method, allowed),
+        "OPTIONS" => ApiError::options(allowed_methods),
+        _ => ApiError::method_not_allowed(method, allowed_methods),
     })
 }
 
@@ -229,7 +227,7 @@ pub fn action(request: &Request) -> Action {
     match request.route.path {
         _ if !request.needs_state => ROUTES[request.route.index].action,
         "/v1/txn" => Read(txn::run_read_only),
-        _ => ReadWrite(catalog::register_skipping_node_update),
+        _ => ReadWrite(catalog::register_keeping_node),
     }
 }
 
@@ -244,11 +242,10 @@ fn unknown_path_error(path: &[u8]) -> ApiError {
         return ApiError::unrouted(200, text);
     }
     let is_api_path = path.windows(4).any(|part| part == b"/v1/");
-    ApiError::unrouted(
-        404,
-        match is_api_path {
-            true => "Invalid URL path: not a recognized HTTP API endpoint\n",
-            false => "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n",
-        },
-    )
+    let text = if is_api_path {
+        "Invalid URL path: not a recognized HTTP API endpoint\n"
+    } else {
+        "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n"
+    };
+    ApiError::unrouted(404, text)
 }

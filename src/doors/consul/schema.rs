@@ -8,7 +8,7 @@ use ring::digest::{Context, SHA256};
 use serde_json::{Map, Value};
 
 use crate::error::{ApiError, decode_error};
-use crate::json::{ObjectWriter, put_value};
+use crate::json::{JsonObject, ObjectWriter, put_text, put_value};
 
 pub struct Field {
     name: &'static str,
@@ -205,19 +205,17 @@ pub const PROBE: &[Field] = &[
 ];
 
 /// Looks up a field, ignoring case and underscores. Returns `Null` if it is missing.
-pub fn get<'a>(object: &'a Map<String, Value>, name: &str) -> &'a Value {
+pub fn get<'a>(object: &'a JsonObject, name: &str) -> &'a Value {
     let is_match = |key: &str| {
         let letters = key.bytes().filter(|byte| *byte != b'_');
         letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
     };
-    object
-        .get(name)
-        .or_else(|| object.iter().find(|(key, _)| is_match(key)).map(|(_, value)| value))
-        .unwrap_or(&Value::Null)
+    let find_inexact = || object.iter().find(|(key, _)| is_match(key)).map(|(_, value)| value);
+    object.get(name).or_else(find_inexact).unwrap_or(&Value::Null)
 }
 
 /// Reads a string field. A missing field is empty.
-pub fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<&'a str, String> {
+pub fn text<'a>(object: &'a JsonObject, name: &str) -> Result<&'a str, String> {
     match get(object, name) {
         Value::Null => Ok(""),
         Value::String(text) => Ok(text),
@@ -225,8 +223,28 @@ pub fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<&'a str, S
     }
 }
 
+/// Reads an array field. A field that is missing or has another type is empty.
+pub fn list<'a>(object: &'a JsonObject, name: &str) -> &'a [Value] {
+    get(object, name).as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The checks of a registration, from its fields `Check` and `Checks`.
+pub fn checks(registration: &JsonObject) -> impl Iterator<Item = &JsonObject> {
+    std::iter::once(get(registration, "Check")).chain(list(registration, "Checks")).filter_map(Value::as_object)
+}
+
+/// The elements of an array. Any other value counts as an array with one element.
+pub fn as_list(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+/// Whether `name` contains only ASCII letters, digits, `-` and `_`.
+pub fn has_simple_chars(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
 /// Reads an optional array of strings.
-pub fn string_list<'a>(object: &'a Map<String, Value>, name: &str) -> Result<Option<Vec<&'a str>>, String> {
+pub fn string_list<'a>(object: &'a JsonObject, name: &str) -> Result<Option<Vec<&'a str>>, String> {
     match get(object, name) {
         Value::Null => Ok(None),
         Value::Array(items) => {
@@ -250,7 +268,7 @@ fn type_error(name: &str, value: &Value, expected: &str) -> String {
 }
 
 /// Normalizes an object to a record's body: its fields without the enclosing braces.
-pub fn normalize(schema: &'static [Field], object: &Map<String, Value>) -> Result<String, String> {
+pub fn normalize(schema: &'static [Field], object: &JsonObject) -> Result<String, String> {
     let mut out = Vec::new();
     put_object(schema, object, &mut out)?;
     out.pop();
@@ -258,7 +276,12 @@ pub fn normalize(schema: &'static [Field], object: &Map<String, Value>) -> Resul
     Ok(String::from_utf8(out).expect("JSON is text"))
 }
 
-fn put_object(schema: &'static [Field], object: &Map<String, Value>, out: &mut Vec<u8>) -> Result<(), String> {
+/// Like `normalize`, for an object that `json!` has built.
+pub fn normalize_value(schema: &'static [Field], value: &Value) -> Result<String, String> {
+    normalize(schema, value.as_object().unwrap_or(&Map::new()))
+}
+
+fn put_object(schema: &'static [Field], object: &JsonObject, out: &mut Vec<u8>) -> Result<(), String> {
     let mut fields = ObjectWriter::begin(out);
     for Field { name, kind } in schema {
         let value = get(object, name);
@@ -305,7 +328,7 @@ fn put_field(name: &str, kind: &'static FieldType, value: &Value, out: &mut Vec<
         Object(_) | ObjectMap(_) => (value.is_object(), "{}", "object"),
         Duration => {
             let nanos = parse_duration(value).ok_or_else(|| type_error(name, value, "time.Duration"))?;
-            super::json::put_text(out, &format_duration(nanos));
+            put_text(out, &format_duration(nanos));
             return Ok(());
         }
         OmitEmpty(_) | WithDefault(..) => unreachable!("the caller unwraps these kinds"),
@@ -362,7 +385,7 @@ pub fn format_duration(Nanos(nanos): Nanos) -> String {
 }
 
 /// Parses a request body that holds one JSON object.
-pub fn decode(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
+pub fn decode(body: &[u8]) -> Result<JsonObject, ApiError> {
     if body.trim_ascii().is_empty() {
         return Err(decode_error("EOF"));
     }
@@ -376,7 +399,7 @@ pub fn decode(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
 
 /// Builds a record's body and appends a `Hash` field that covers the body and `extra_parts`.
 pub fn hashed_body(schema: &'static [Field], object: &Value, extra_parts: &[&[u8]]) -> Result<String, String> {
-    let mut body = normalize(schema, object.as_object().unwrap_or(&Map::new()))?;
+    let mut body = normalize_value(schema, object)?;
     let mut hash = Context::new(&SHA256);
     hash.update(body.as_bytes());
     extra_parts.iter().for_each(|part| hash.update(part));
@@ -385,7 +408,7 @@ pub fn hashed_body(schema: &'static [Field], object: &Value, extra_parts: &[&[u8
 }
 
 /// The body of a node's record. Its size is limited, because responses repeat it for each service of the node.
-pub fn node_body(object: &Map<String, Value>) -> Result<String, String> {
+pub fn node_body(object: &JsonObject) -> Result<String, String> {
     let body = normalize(NODE, object)?;
     if body.len() > 64 << 10 { Err("a node's metadata and addresses may have at most 64 KiB".into()) } else { Ok(body) }
 }
@@ -395,21 +418,17 @@ mod tests {
     use super::*;
 
     fn normalize_json(schema: &'static [Field], json: &str) -> Result<String, String> {
-        normalize(schema, serde_json::from_str::<Value>(json).unwrap().as_object().unwrap())
+        normalize(schema, &serde_json::from_str(json).unwrap())
     }
 
     #[test]
     fn missing_fields_get_defaults_and_unknown_fields_are_dropped() {
-        assert_eq!(
-            normalize_json(NODE, r#"{"meta":{"a":"b"},"Foo":1}"#).unwrap(),
-            r#""Datacenter":"","TaggedAddresses":null,"Meta":{"a":"b"}"#
-        );
+        let node = normalize_json(NODE, r#"{"meta":{"a":"b"},"Foo":1}"#).unwrap();
+        assert_eq!(node, r#""Datacenter":"","TaggedAddresses":null,"Meta":{"a":"b"}"#);
         let service =
             normalize_json(SERVICE, r#"{"port":8,"enable_tag_override":true,"Weights":{"Passing":3}}"#).unwrap();
-        assert!(
-            service.contains(r#""Port":8,"Weights":{"Passing":3,"Warning":1},"EnableTagOverride":true"#),
-            "{service}"
-        );
+        let expected = r#""Port":8,"Weights":{"Passing":3,"Warning":1},"EnableTagOverride":true"#;
+        assert!(service.contains(expected), "{service}");
         assert!(normalize_json(SERVICE, r#"{"Port":"x"}"#).unwrap_err().contains("cannot unmarshal string into"));
     }
 

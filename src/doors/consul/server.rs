@@ -48,7 +48,7 @@ keys! {
         pub consul_loopback_checks: bool,
         /// Networks that checks registered from other hosts may probe, such as 10.0.0.0/8,fd00::/8 [default: any but the server's
         /// own loopback and link-local addresses]
-        pub consul_check_nets: Nets,
+        pub consul_check_nets: Networks,
         /// Maximum Consul connections from one address, 0 for unlimited [default: 1000, or unlimited on loopback]
         pub consul_max_conns_per_address: u32,
     }
@@ -72,20 +72,20 @@ pub enum HostMapping {
 
 #[derive(Clone, Debug, serde::Deserialize)]
 #[serde(try_from = "String")]
-pub struct Nets(Arc<[Cidr]>);
+pub struct Networks(Arc<[Cidr]>);
 
-impl std::str::FromStr for Nets {
+impl std::str::FromStr for Networks {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Nets, String> {
-        text.split(',').map(|net| net.trim().parse()).collect::<Result<_, _>>().map(Nets)
+    fn from_str(text: &str) -> Result<Networks, String> {
+        text.split(',').map(|net| net.trim().parse()).collect::<Result<_, _>>().map(Networks)
     }
 }
 
-impl TryFrom<String> for Nets {
+impl TryFrom<String> for Networks {
     type Error = String;
 
-    fn try_from(text: String) -> Result<Nets, String> {
+    fn try_from(text: String) -> Result<Networks, String> {
         text.parse()
     }
 }
@@ -106,25 +106,20 @@ impl quorate_door::Server for Server {
         // loopback listener too.
         let widest_address =
             address.into_iter().chain(args.consul_tls).max_by_key(|address| !address.ip().is_loopback());
+        let default_limit = widest_address.map_or(0, default_conns_per_address);
+        let dns_address = node.args_of::<crate::dns::Args>().consul_dns.and_then(Listen::address);
         let config = Config {
             address: address.map(|address| address.ip()).filter(|ip| !ip.is_unspecified()),
             datacenters: args.datacenters()?,
-            dns_port: node
-                .args_of::<crate::dns::Args>()
-                .consul_dns
-                .and_then(Listen::address)
-                .map_or(0, |address| address.port()),
+            dns_port: dns_address.map_or(0, |address| address.port()),
             single_host_node: args.consul_hosts == Some(HostMapping::One),
-            probe_networks: args.consul_check_nets.clone().map_or_else(Arc::default, |Nets(nets)| nets),
+            probe_networks: args.consul_check_nets.clone().map_or_else(Arc::default, |Networks(nets)| nets),
             enable_scripts: args.consul_script_checks.unwrap_or(false),
             loopback_checks: args.consul_loopback_checks.unwrap_or(false),
             acl_mode: args.consul_acl.unwrap_or_default(),
             management_token_file: args.consul_acl_initial_management.clone(),
             bootstrap_reset_index: args.consul_acl_reset.unwrap_or(0),
-            per_address_max: args
-                .consul_max_conns_per_address
-                .or(widest_address.map(default_conns_per_address))
-                .unwrap_or(0),
+            per_address_max: args.consul_max_conns_per_address.unwrap_or(default_limit),
             ..Config::default()
         };
         if config.acl_mode == AclMode::Off && config.management_token_file.is_some() {
@@ -135,13 +130,8 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
-        let hooks = Some(ProcessHooks {
-            stop: host.stop,
-            reload: host.reload,
-            probe: host.probe,
-            wall_ms: host.wall_ms,
-            read_file: host.read_file,
-        });
+        let Host { stop, reload, probe, wall_ms, read_file, .. } = *host;
+        let hooks = Some(ProcessHooks { stop, reload, probe, wall_ms, read_file });
         let mut config = Config { seed: (host.random)(), hooks, ..config.clone() };
         config.datacenters.probe = Some(host.probe);
         config.datacenters.budget = host.forward_budget.clone();
@@ -152,10 +142,8 @@ impl quorate_door::Server for Server {
             let text = String::from_utf8((host.read_file)(path).map_err(config_error)?).unwrap_or_default();
             config.secrets.management = text.trim().into();
             if config.secrets.management.is_empty() {
-                return Err(config_error(format!(
-                    "{} is empty or not UTF-8; it must contain a token's secret",
-                    path.display()
-                )));
+                let path = path.display();
+                return Err(config_error(format!("{path} is empty or not UTF-8; it must contain a token's secret")));
             }
         }
         if config.acl_mode != AclMode::Off {

@@ -38,7 +38,7 @@ const SHARE_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
 pub struct Session {
     pub(crate) remote_ip: IpAddr,
     acl_mode: AclMode,
-    /// The current request has a token of its own, and not the default one.
+    /// Whether the client has sent a token with the current request. The default token does not count.
     has_sent_token: bool,
     requests: RequestReader,
     pending: Pending,
@@ -87,24 +87,17 @@ enum Pending {
 
 impl Session {
     pub fn new(remote_ip: IpAddr, acl_mode: AclMode) -> Session {
-        let (requests, pending) = (RequestReader::default(), Pending::Idle);
-        let (should_close, is_streaming, request_started_at, upload) = (false, false, Nanos(0), None);
         Session {
             remote_ip,
             acl_mode,
             has_sent_token: false,
-            requests,
-            pending,
-            should_close,
-            is_streaming,
-            request_started_at,
-            upload,
+            requests: RequestReader::default(),
+            pending: Pending::Idle,
+            should_close: false,
+            is_streaming: false,
+            request_started_at: Nanos(0),
+            upload: None,
         }
-    }
-
-    /// Whether a blocking query is waiting on this connection.
-    pub fn is_blocked(&self) -> bool {
-        matches!(self.pending, Pending::Blocked(..))
     }
 
     pub(crate) fn usage(&self, blocking_queries: &BlockingQueries) -> Usage {
@@ -126,8 +119,8 @@ impl Session {
             // Count the request twice, because the call to the other datacenter holds a copy of it.
             Pending::Forwarded(forwarded) => (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes()),
         };
-        let parked = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
-        Usage { requests: request + self.requests.memory_bytes(), responses, watches: 0, blocking_queries: parked }
+        let blocking_queries = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
+        Usage { requests: request + self.requests.memory_bytes(), responses, watches: 0, blocking_queries }
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
@@ -193,11 +186,8 @@ impl Session {
 
     /// The id of this connection's snapshot upload, if the catalog holds staged records for it.
     pub fn staging_id(&self) -> Option<u64> {
-        if let Pending::Restoring(restore) | Pending::Staged(restore) = &self.pending {
-            restore.staging_id()
-        } else {
-            None
-        }
+        let (Pending::Restoring(restore) | Pending::Staged(restore)) = &self.pending else { return None };
+        restore.staging_id()
     }
 
     /// The group of this connection's blocking query.

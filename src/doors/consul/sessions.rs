@@ -1,25 +1,14 @@
 //! `/v1/session/`: Consul sessions, which hold locks on keys.
 
 use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::fields::FieldWriter;
-use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::Session;
-use quorate_realms::catalog::rules::Resource;
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::topics::{Notification, Topic};
-use quorate_realms::catalog::{SERF_CHECK_ID, State, format_uuid};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use crate::context::Context;
-use crate::error::{ApiError, decode_error};
-use crate::json::{ObjectWriter, put_list, put_text};
-use crate::lists::ListSource;
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, respond_true};
-use crate::progress::{Progress, ReadResult, ready};
+use crate::prelude::*;
 use crate::records::{parse_uuid, put_session};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;
@@ -42,18 +31,14 @@ pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut
 }
 
 /// Validates a session's definition and calls `f` with its record on `node`.
-pub fn with_session<T>(
-    object: &Map<String, Value>,
-    node: &str,
-    f: impl FnOnce(Session<'_>) -> T,
-) -> Result<T, ApiError> {
+pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'_>) -> T) -> Result<T, ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
     let (name, ttl, behavior) = (text("Name")?, text("TTL")?, text("Behavior")?);
     let delay = parse_lock_delay(schema::get(object, "LockDelay")).map_err(decode_error)?;
     let lifetime = parse_ttl(ttl)?;
     let behavior = if behavior.is_empty() { "release" } else { behavior };
     if !matches!(behavior, "release" | "delete") {
-        return Err(ApiError::new(500, format!("Invalid Behavior setting '{behavior}'")));
+        return Err(server_error(format!("Invalid Behavior setting '{behavior}'")));
     }
     let checks = parse_checks(object).map_err(decode_error)?;
 
@@ -63,29 +48,18 @@ pub fn with_session<T>(
     fields.number("LockDelay", delay);
     fields.text("Behavior", behavior);
     fields.text("TTL", ttl);
-    put_checks(fields.field("NodeChecks"), checks.node_checks);
-    fields.raw("ServiceChecks", &checks.service_checks);
+    put_value(fields.field("NodeChecks"), &checks.node_checks.into());
+    put_value(fields.field("ServiceChecks"), &checks.service_checks);
     let body = std::str::from_utf8(&body[1..]).expect("JSON is text");
-    let delete_keys = u64::from(behavior == "delete");
+    let (lock_delay, delete_keys) = (delay.min(LOCK_DELAY_MAX), u64::from(behavior == "delete"));
     // As in Consul, a session lives for twice its TTL. Clients rely on this.
-    Ok(f(Session {
-        node,
-        ttl: 2 * lifetime.0,
-        lock_delay: delay.min(LOCK_DELAY_MAX),
-        delete_keys,
-        checks: &checks.ids,
-        body,
-        ..Session::default()
-    }))
+    let ttl = 2 * lifetime.0;
+    Ok(f(Session { node, ttl, lock_delay, delete_keys, checks: &checks.ids, body, ..Session::default() }))
 }
 
-fn respond_created(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("apply failed: ")?;
-    let id = applied.body.last_chunk().ok_or_else(|| ApiError::new(500, "the session has no id"))?;
-    let mut object = ObjectWriter::begin(&mut reply.body);
-    object.text("ID", &format_uuid(id));
-    object.end();
-    Ok(())
+fn respond_created(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("apply failed: ")?;
+    result.respond_with_id("session", reply)
 }
 
 /// Parses `LockDelay` from a string or a number, into nanoseconds. Values below 1,000 count as seconds.
@@ -104,10 +78,10 @@ fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
     if ttl.is_empty() {
         return Ok(Nanos(0));
     }
-    let invalid_ttl = |_| ApiError::new(500, format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
+    let invalid_ttl = |_| server_error(format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
     let duration = parse_duration_or_zero(ttl).map_err(invalid_ttl)?;
     if duration.0 > 0 && !(10 * SECOND..=86_400 * SECOND).contains(&duration.0) {
-        return Err(ApiError::new(500, format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", duration.0)));
+        return Err(server_error(format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", duration.0)));
     }
     Ok(duration)
 }
@@ -115,46 +89,29 @@ fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
 /// The checks whose failure invalidates a session.
 struct SessionChecks<'a> {
     node_checks: Option<Vec<&'a str>>,
-    /// `ServiceChecks` as JSON.
-    service_checks: String,
+    service_checks: Value,
     /// The encoded ids of all node and service checks.
     ids: Vec<u8>,
 }
 
-fn parse_checks(object: &Map<String, Value>) -> Result<SessionChecks<'_>, String> {
+fn parse_checks(object: &JsonObject) -> Result<SessionChecks<'_>, String> {
     let legacy = schema::string_list(object, "Checks")?;
     let has_node_checks = object.keys().any(|name| name.eq_ignore_ascii_case("NodeChecks"));
     let node_checks =
         if has_node_checks { schema::string_list(object, "NodeChecks")? } else { Some(vec![SERF_CHECK_ID]) };
     // `Checks` is the legacy name of `NodeChecks`. An empty `Checks` overrides the newer field.
     let node_checks = match legacy {
-        Some(legacy) if legacy.is_empty() => Some(legacy),
-        Some(legacy) if !has_node_checks => Some(legacy),
+        Some(legacy) if legacy.is_empty() || !has_node_checks => Some(legacy),
         _ => node_checks,
     };
-    let (mut ids, mut json) = (Vec::new(), Vec::new());
-    node_checks.iter().flatten().for_each(|id| ids.put_text(id));
-    match schema::get(object, "ServiceChecks") {
-        Value::Array(items) => {
-            let items: Vec<&str> = items.iter().map(|item| item["ID"].as_str().unwrap_or_default()).collect();
-            items.iter().for_each(|id| ids.put_text(id));
-            put_list(&mut json, items, |out, id| {
-                let mut object = ObjectWriter::begin(out);
-                object.text("ID", id);
-                object.text("Namespace", "");
-                object.end();
-            });
-        }
-        _ => json.extend_from_slice(b"null"),
-    }
-    Ok(SessionChecks { node_checks, service_checks: String::from_utf8(json).expect("JSON is text"), ids })
-}
-
-fn put_checks(out: &mut Vec<u8>, checks: Option<Vec<&str>>) {
-    match checks {
-        Some(checks) => put_list(out, checks, put_text),
-        None => out.extend_from_slice(b"null"),
-    }
+    let service_ids = schema::get(object, "ServiceChecks")
+        .as_array()
+        .map(|items| Vec::from_iter(items.iter().map(|item| item["ID"].as_str().unwrap_or_default())));
+    let mut ids = Vec::new();
+    node_checks.iter().chain(&service_ids).flatten().for_each(|id| ids.put_text(id));
+    let to_json = |id| json!({"ID": id, "Namespace": ""});
+    let service_checks = service_ids.map_or(Value::Null, |ids| ids.into_iter().map(to_json).collect());
+    Ok(SessionChecks { node_checks, service_checks, ids })
 }
 
 pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
@@ -180,7 +137,7 @@ pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut
 
 pub fn list_for_node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let node = request.required_name("Missing node name")?;
-    ready!(reply.block_on(request, state.topic_index(Topic::Sessions), &[Notification::Topic(Topic::Sessions as u8)]));
+    ready!(reply.block_on_topic(request, state, Topic::Sessions));
     let source = ListSource::by_names(state, TableId::SessionBindings, &[node, ""]);
     reply.list(request, &[], &source, |rows, key, _| {
         if let Some(id) = key.last_chunk()
@@ -192,7 +149,7 @@ pub fn list_for_node(request: &Request, context: &Context<'_>, state: &State, re
 }
 
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(reply.block_on(request, state.topic_index(Topic::Sessions), &[Notification::Topic(Topic::Sessions as u8)]));
+    ready!(reply.block_on_topic(request, state, Topic::Sessions));
     reply.list(request, &[], &ListSource::by_names(state, TableId::Sessions, &[]), |rows, id, record| {
         let session = Session::open(record).filter(|session| context.can_read(Resource::Session, session.node));
         if let (Some(id), Some(session)) = (id.last_chunk(), session) {

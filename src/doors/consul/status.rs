@@ -1,11 +1,7 @@
 //! `/v1/status/`: the addresses of the leader and its peers. Scripts poll this until there is a leader.
 
-use crate::context::Context;
 use crate::host::display_address;
-use crate::json::{put_list, put_text};
-use crate::progress::{Progress, ReadResult};
-use crate::reply::Reply;
-use crate::request::Request;
+use crate::prelude::*;
 
 pub fn leader(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let members = &context.cluster_view.members;

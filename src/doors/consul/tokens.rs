@@ -2,49 +2,39 @@
 
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::fields::FieldReader;
-use quorate_realms::catalog::ops::{Op, OpResult, Verb};
+use quorate_realms::catalog::ops::OpResult;
 use quorate_realms::catalog::records::{Grant, Id};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::topics::Topic;
-use quorate_realms::catalog::{ACL_NOT_FOUND, State, format_uuid};
+use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
 use quorate_wire::date;
 use serde_json::{Value, json};
 
-use crate::acl::{parse_request, put_record, resolve_links, respond_with_record};
+use crate::acl::{
+    find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links, respond_with_record,
+    route_kind,
+};
 use crate::config::{AclMode, Config};
-use crate::context::Context;
-use crate::error::{ApiError, server_error};
 use crate::identities::identity_rules;
-use crate::json::{put_list, put_value};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, respond_true};
 use crate::policies::{self, MANAGEMENT_POLICY_ID};
-use crate::progress::{Progress, ReadResult};
-use crate::records::parse_uuid;
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, hashed_body};
+use crate::prelude::*;
+use crate::records::{parse_fields, parse_uuid};
+use crate::schema::hashed_body;
 
 /// Creates, updates or clones a token.
 pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     if let Some(path) = request.key().strip_suffix(b"/clone") {
         return clone_token(request, path, context, state, ops);
     }
-    let (object, id) = parse_request(request, AclKind::Token)?;
-    let fields = object.as_object().expect("the value is an object");
-    let text = |name| schema::text(fields, name).map_err(server_error);
+    let (fields, id) = parse_request(request, AclKind::Token)?;
+    let text = |name| schema::text(&fields, name).map_err(server_error);
     let (accessor, secret) = (text("AccessorID")?, text("SecretID")?);
-    let old = id.map(|id| {
-        state
-            .grant(AclKind::Token, &id)
-            .ok_or_else(|| server_error(format!("Cannot find token {:?}", format_uuid(&id))))
-    });
-    let old = old.transpose()?;
-    let policies = resolve_links(state, AclKind::Policy, &object, "Policies")?;
-    let roles = resolve_links(state, AclKind::Role, &object, "Roles")?;
-    let rules = identity_rules(fields, "token", context.datacenter()).map_err(server_error)?;
+    let not_found = |id| server_error(format!("Cannot find token {:?}", format_uuid(&id)));
+    let old = id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
+    let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
+    let roles = resolve_links(state, AclKind::Role, &fields, "Roles")?;
+    let rules = identity_rules(&fields, "token", context.datacenter()).map_err(server_error)?;
     // Ignore the client's `AuthMethod` and keep the stored value, because only a login may set it.
     let mut body_fields = fields.clone();
-    let method = old.and_then(|old| super::records::parse_fields(old.body).remove("AuthMethod"));
+    let method = old.and_then(|old| parse_fields(old.body).remove("AuthMethod"));
     body_fields.insert("AuthMethod".into(), method.unwrap_or_default());
     let body = hashed_body(schema::TOKEN, &body_fields.into(), &[&policies, &roles]).map_err(server_error)?;
     let grant = Grant { policies: &policies, roles: &roles, rules: &rules, body: &body, ..Grant::default() };
@@ -54,7 +44,7 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
             date::parse(time).ok_or_else(|| server_error(format!("ExpirationTime {time:?} is not a valid date")))?
         }
     };
-    let ttl = schema::parse_duration(schema::get(fields, "ExpirationTTL"))
+    let ttl = schema::parse_duration(schema::get(&fields, "ExpirationTTL"))
         .ok_or_else(|| server_error("invalid ExpirationTTL"))?;
     if let (Some(id), Some(old)) = (id, old) {
         if !secret.is_empty() && secret != old.name {
@@ -69,20 +59,20 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     if ttl.0 > 0 && expires_ms > 0 {
         return Err(server_error("Token Expiration TTL and Expiration Time cannot both be set"));
     }
-    let id = if accessor.is_empty() { ops.new_id } else { validate_client_id("AccessorID", accessor, state)? };
+    let id = if accessor.is_empty() { ops.new_id } else { validate_chosen_id("AccessorID", accessor, state)? };
     let secret = match secret {
         "" => context.config.secrets.derive(&ops.new_id),
-        secret => format_uuid(&validate_client_id("SecretID", secret, state)?),
+        secret => format_uuid(&validate_chosen_id("SecretID", secret, state)?),
     };
     ops.push(&Op::Grant(Verb::Cas, AclKind::Token, id, Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant }));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
-/// Validates an id that the client chose.
-fn validate_client_id(field: &str, text: &str, state: &State) -> Result<Id, ApiError> {
+/// Validates an accessor id or a secret that the client has chosen for a new token.
+fn validate_chosen_id(field: &str, text: &str, state: &State) -> Result<Id, ApiError> {
     let invalid = |error: &str| server_error(format!("Invalid Token: {field} {error}"));
     let id = parse_uuid(text).ok_or_else(|| invalid("- not a valid UUID"))?;
-    if id[..15] == [0; 15] {
+    if is_builtin(&id) {
         return Err(invalid("- UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved"));
     }
     let is_taken = state.grant(AclKind::Token, &id).is_some() || state.grant_id_by_name(AclKind::Token, text).is_some();
@@ -93,7 +83,7 @@ fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &St
     let id = std::str::from_utf8(path).ok().and_then(parse_uuid);
     let old = id.and_then(|id| state.grant(AclKind::Token, &id)).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
     let overrides: Value = serde_json::from_slice(&request.body).unwrap_or_default();
-    let mut fields = super::records::parse_fields(old.body);
+    let mut fields = parse_fields(old.body);
     if fields.contains_key("AuthMethod") {
         return Err(server_error("Cannot clone a token created from an auth method"));
     }
@@ -108,13 +98,11 @@ fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &St
 }
 
 /// Deletes a token, policy or role.
-fn delete(kind: AclKind, request: &Request, state: &State, ops: &mut Ops) -> WriteResult {
-    let kind_name = ["policy", "role", "token"][kind as usize];
-    let id =
-        parse_uuid(request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?);
-    let old = id.and_then(|id| Some((id, state.grant(kind, &id)?)));
-    let (id, old) = old.ok_or_else(|| ApiError::new(404, format!("Cannot find {kind_name} to delete")))?;
-    if id[..15] == [0; 15] {
+pub fn delete(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let kind = route_kind(request);
+    let old = find_record(state, kind, parse_uuid(required_id(request)?));
+    let (id, old) = old.ok_or_else(|| ApiError::new(404, format!("Cannot find {} to delete", kind_name(kind))))?;
+    if is_builtin(&id) {
         let is_policy = kind == AclKind::Policy;
         let target = if is_policy { format!("builtin {} policy", old.name) } else { "anonymous token".into() };
         return Err(server_error(format!("Delete operation not permitted on the {target}")));
@@ -126,18 +114,6 @@ fn delete(kind: AclKind, request: &Request, state: &State, ops: &mut Ops) -> Wri
     Ok(WritePlan::Commit(respond_true))
 }
 
-pub fn delete_token(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    delete(AclKind::Token, request, state, ops)
-}
-
-pub fn delete_policy(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    delete(AclKind::Policy, request, state, ops)
-}
-
-pub fn delete_role(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    delete(AclKind::Role, request, state, ops)
-}
-
 /// Creates a management token. `last_index` is the index of the previous bootstrap, or 0.
 fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Ops) {
     let body = hashed_body(schema::TOKEN, &json!({ "Description": description }), &[&MANAGEMENT_POLICY_ID])
@@ -146,7 +122,7 @@ fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Op
     ops.push(&Op::Bootstrap(last_index, ops.new_id, token));
 }
 
-/// Creates the first management token. This succeeds only once, unless the operator configures the reset index.
+/// Creates the first management token. The request succeeds only once, unless the operator configures the reset index.
 pub fn bootstrap(_: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let (last_index, reset_index) = (state.topic_index(Topic::Bootstrap), context.config.bootstrap_reset_index);
     if last_index > 0 && reset_index > 0 && last_index != reset_index {
@@ -158,9 +134,9 @@ pub fn bootstrap(_: &Request, context: &Context<'_>, state: &State, ops: &mut Op
     Ok(WritePlan::Commit(respond_bootstrapped))
 }
 
-fn respond_bootstrapped(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    applied.check("")?;
-    if let Some(OpResult::Grant(kind, id, grant, names)) = OpResult::take(&mut FieldReader(applied.body)) {
+fn respond_bootstrapped(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    result.check("")?;
+    if let Some(OpResult::Grant(kind, id, grant, names)) = OpResult::take(&mut FieldReader(result.body)) {
         put_record(&mut reply.body, kind, &id, &grant, names, true);
         // Older clients read the secret from the `ID` field.
         let legacy_id = format!("{{\"ID\":\"{}\",", grant.name);
@@ -185,11 +161,11 @@ pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
 
 /// Reports for each permission in the body whether the caller has it.
 pub fn authorize(request: &Request, context: &Context<'_>, _: &State, reply: &mut Reply) -> ReadResult {
-    let decode_error = |error: String| ApiError::new(400, format!("Failed to decode request body: {error}"));
+    let decode_error = |error: String| bad_request(format!("Failed to decode request body: {error}"));
     let mut entries: Vec<Value> =
         serde_json::from_slice(&request.body).map_err(|error| decode_error(error.to_string()))?;
     if entries.len() > 64 {
-        return Err(ApiError::new(400, "Refusing to process more than 64 authorizations at once"));
+        return Err(bad_request("Refusing to process more than 64 authorizations at once"));
     }
     for entry in &mut entries {
         let resource = Resource::ALL

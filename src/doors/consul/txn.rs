@@ -2,27 +2,19 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_realms::catalog::execute_read;
 use quorate_realms::catalog::fields::FieldReader;
-use quorate_realms::catalog::ops::{Op, OpResult, Verb};
-use quorate_realms::catalog::records::{Entry, Node};
-use quorate_realms::catalog::{State, execute_read};
-use serde_json::{Map, Value};
+use quorate_realms::catalog::ops::OpResult;
+use quorate_realms::catalog::records::{Check, Entry, Node, Service};
+use serde_json::Value;
 
 use crate::catalog::{CheckParts, ServiceParts};
-use crate::context::Context;
 use crate::cursor::ListCursor;
 use crate::definitions::Registrant;
-use crate::error::ApiError;
-use crate::json::{ObjectWriter, put_list};
 use crate::kv::VALUE_MAX;
 use crate::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
-use crate::permissions::Resource;
-use crate::progress::{Progress, ReadResult, ready};
+use crate::prelude::*;
 use crate::records::{parse_uuid, put_check, put_entry, put_node, put_service};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema;
 
 const OPS_MAX: usize = 128;
 
@@ -76,17 +68,12 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
     }
     let (mut is_read_only, mut failures) = (true, Vec::new());
     for (index, item) in items.iter().enumerate() {
-        let Some(object) = item.as_object() else {
-            return Err(parse_error("json: an operation is not an object".into()));
-        };
+        let object = item.as_object().ok_or_else(|| parse_error("json: an operation is not an object".into()))?;
         let kinds = ["KV", "Node", "Service", "Check"];
         let kind = kinds.into_iter().find_map(|kind| Some((kind, schema::get(object, kind).as_object()?)));
         let Some((kind, fields)) = kind else {
-            let message = object
-                .keys()
-                .next()
-                .map_or("no operation specified".into(), |name| format!("json: unknown field {name:?}"));
-            return Err(parse_error(message));
+            let unknown_field = object.keys().next().map(|name| format!("json: unknown field {name:?}"));
+            return Err(parse_error(unknown_field.unwrap_or("no operation specified".into())));
         };
         let name = schema::text(fields, "Verb").map_err(parse_error)?;
         let Some(verb) = parse_verb(name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8) else {
@@ -110,10 +97,10 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
 type ParsedOp = Result<Result<(), String>, ApiError>;
 
 fn parse_error(error: String) -> ApiError {
-    ApiError::new(400, format!("Failed to parse body: {error}"))
+    bad_request(format!("Failed to parse body: {error}"))
 }
 
-fn parse_key_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+fn parse_key_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
     let key = schema::text(fields, "Key").map_err(parse_error)?;
     let value = schema::text(fields, "Value").map_err(parse_error)?;
     let value = STANDARD.decode(value).map_err(|error| parse_error(format!("illegal base64 data: {error}")))?;
@@ -131,22 +118,19 @@ fn parse_key_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Parse
     }
     let number = |name| schema::get(fields, name).as_u64().unwrap_or(0);
     let (flags, modify) = (number("Flags"), number("Index"));
-    ops.push(&Op::Key(
-        verb,
-        key.as_bytes(),
-        Entry { flags, modify, session: session_id, value: &value, ..Entry::default() },
-    ));
+    let entry = Entry { flags, modify, session: session_id, value: &value, ..Entry::default() };
+    ops.push(&Op::Key(verb, key.as_bytes(), entry));
     Ok(Ok(()))
 }
 
 /// Returns an operation's node, service or check, and its expected `ModifyIndex`.
-fn operand(fields: &Map<String, Value>, name: &str) -> (Map<String, Value>, u64) {
+fn operand(fields: &JsonObject, name: &str) -> (JsonObject, u64) {
     let operand = schema::get(fields, name).as_object().cloned().unwrap_or_default();
     let index = schema::get(&operand, "ModifyIndex").as_u64().unwrap_or(0);
     (operand, index)
 }
 
-fn parse_node_op(verb: Verb, fields: &Map<String, Value>, datacenter: &str, ops: &mut Ops) -> ParsedOp {
+fn parse_node_op(verb: Verb, fields: &JsonObject, datacenter: &str, ops: &mut Ops) -> ParsedOp {
     let (mut node, modify) = operand(fields, "Node");
     if schema::text(&node, "Datacenter").is_ok_and(str::is_empty) {
         node.insert("Datacenter".into(), datacenter.into());
@@ -158,23 +142,19 @@ fn parse_node_op(verb: Verb, fields: &Map<String, Value>, datacenter: &str, ops:
     Ok(Ok(()))
 }
 
-fn parse_service_op(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+fn parse_service_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
     let (service, modify) = operand(fields, "Service");
     let parts = ServiceParts::parse(&service, "Service")?;
     let node = schema::text(fields, "Node").map_err(parse_error)?;
-    let mut record = parts.record();
-    record.modify = modify;
-    ops.push(&Op::Service(verb, node, record));
+    ops.push(&Op::Service(verb, node, Service { modify, ..parts.record() }));
     Ok(Ok(()))
 }
 
-fn parse_check_op(verb: Verb, fields: &Map<String, Value>, registrant: Registrant, ops: &mut Ops) -> ParsedOp {
+fn parse_check_op(verb: Verb, fields: &JsonObject, registrant: Registrant, ops: &mut Ops) -> ParsedOp {
     let (check, modify) = operand(fields, "Check");
     let node = schema::text(&check, "Node").map_err(parse_error)?;
     let parts = CheckParts::parse(&check, registrant)?;
-    let mut record = parts.record(&check)?;
-    record.modify = modify;
-    ops.push(&Op::Check(verb, node, record));
+    ops.push(&Op::Check(verb, node, Check { modify, ..parts.record(&check)? }));
     Ok(Ok(()))
 }
 
@@ -202,18 +182,14 @@ fn put_result(out: &mut Vec<u8>, result: OpResult<'_>) {
     object.end();
 }
 
-fn put_results(reply: &mut Reply, results: &[u8]) {
-    reply.body.extend_from_slice(b"{\"Results\":");
-    let mut fields = FieldReader(results);
-    put_list(&mut reply.body, std::iter::from_fn(|| OpResult::take(&mut fields)), put_result);
-    reply.body.extend_from_slice(b",\"Errors\":null");
-}
-
-fn respond(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
-    if applied.is_rejected {
-        put_failures(reply, applied.failures());
+fn respond(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+    if result.is_rejected {
+        put_failures(reply, result.failures());
     } else {
-        put_results(reply, applied.body);
+        let mut fields = FieldReader(result.body);
+        reply.body.extend_from_slice(b"{\"Results\":");
+        put_list(&mut reply.body, std::iter::from_fn(|| OpResult::take(&mut fields)), put_result);
+        reply.body.extend_from_slice(b",\"Errors\":null");
     }
     reply.body.push(b'}');
     Ok(())
@@ -228,9 +204,8 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
         reply.add_header("X-Consul-Lastcontact", "0");
         let (mut fields, mut failures) = (FieldReader(&ops.payload), Vec::new());
         for (index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
-            let result = state
-                .authorize(&context.authorizer, &op)
-                .and_then(|()| execute_read(state, &context.authorizer, &op, |_| {}));
+            let authorizer = &context.authorizer;
+            let result = state.authorize(authorizer, &op).and_then(|()| execute_read(state, authorizer, &op, |_| {}));
             failures.extend(result.err().map(|error| (index, error)));
         }
         if !failures.is_empty() {

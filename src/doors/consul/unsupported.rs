@@ -1,20 +1,12 @@
-//! Endpoints of unsupported features: the service mesh, its configuration entries, and peering. They respond as if the feature
-//! were disabled, so that clients carry on without it.
+//! Endpoints of unsupported features: the service mesh, its configuration entries, and peering. They respond as if these
+//! features were disabled, so that clients continue without them.
 
-use quorate_realms::catalog::State;
 use quorate_realms::catalog::tables::key;
-use quorate_realms::catalog::topics::Notification;
 
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::ops::{Ops, WriteResult};
-use crate::progress::{Progress, ReadResult, ready};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::decode;
+use crate::prelude::*;
 
 pub fn mesh_disabled(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    Err(ApiError::new(500, "Connect must be enabled in order to use this endpoint"))
+    Err(server_error("Connect must be enabled in order to use this endpoint"))
 }
 
 /// Returns an empty list. A blocking query on it waits until its timeout.
@@ -50,7 +42,7 @@ pub fn config_entries(request: &Request, context: &Context<'_>, state: &State, r
     let path = std::str::from_utf8(request.key()).unwrap_or_default();
     let (kind, name) = path.split_once('/').unwrap_or((path, ""));
     if !kind.is_empty() && !CONFIG_ENTRY_KINDS.contains(&kind) {
-        return Err(ApiError::new(500, format!("invalid config entry kind: {kind}")));
+        return Err(server_error(format!("invalid config entry kind: {kind}")));
     }
     if !name.is_empty() {
         ready!(reply.block_on(request, 1, &[]));
@@ -61,8 +53,7 @@ pub fn config_entries(request: &Request, context: &Context<'_>, state: &State, r
 
 pub fn put_entry(request: &Request, _: &Context<'_>, _: &mut Ops) -> WriteResult {
     decode(&request.body)?;
-    let text = "configuration entries are not supported, because this server has no service mesh";
-    Err(ApiError::new(500, text))
+    Err(server_error("configuration entries are not supported, because this server has no service mesh"))
 }
 
 pub fn delete_entry(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
@@ -71,15 +62,15 @@ pub fn delete_entry(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResu
 }
 
 pub fn discovery_chain(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    let name = String::from_utf8_lossy(request.key()).into_owned();
+    let name = request.key_text();
     Err(ApiError::new(404, format!("there is no discovery chain for {name:?}: there is no service mesh")))
 }
 
 pub fn read_peering(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    let name = String::from_utf8_lossy(request.key()).into_owned();
+    let name = request.key_text();
     Err(ApiError::new(404, format!("Peering not found for {name:?}")))
 }
 
 pub fn peering_disabled(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    Err(ApiError::new(500, "peering is disabled"))
+    Err(server_error("peering is disabled"))
 }

@@ -6,7 +6,7 @@
 use quorate_base::{ConnId, Nanos};
 use quorate_door::{Cx, Outcome, SessionAccess, WriteHeader};
 use quorate_realms::core::{self, OpenSession};
-use quorate_realms::reply::{Reply, Status};
+use quorate_realms::reply::Status;
 use quorate_state::RealmId;
 
 use super::Native;
@@ -48,7 +48,7 @@ impl Session {
         OpenSession::decode(body).ok_or(ErrorCode::Malformed)?;
         match door.sessions.reserve(self.remote_ip, door.sessions_max, cx.now) {
             Reservation::Granted => {}
-            Reservation::Evict(unused) => close_session(cx, unused),
+            Reservation::Evict(idle_session) => close_session(cx, idle_session),
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),
         }
         cx.write_for_door::<Session>(&core_write(core::OPEN_SESSION), OPEN_TOKEN, |out| out.extend_from_slice(body));
@@ -100,17 +100,14 @@ impl Native {
 
 /// The new session's id and TTL, if it was opened.
 fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
-    let Outcome::Done { mut reply, .. } = outcome else { return None };
-    let body = Reply::decode(&mut reply).filter(|reply| reply.status == Status::Ok)?.body;
+    let body = outcome.reply().filter(|reply| reply.status == Status::Ok)?.body;
     let (id, open) = body.split_first_chunk::<8>()?;
     Some((u64::from_le_bytes(*id), OpenSession::decode(open)?.ttl_ms))
 }
 
-/// Closes a session on the door's own initiative.
+/// Closes a session without a request from its client.
 fn close_session(cx: &mut Cx<'_>, id: u64) {
-    cx.write_for_door::<Session>(&core_write(core::CLOSE_SESSION), CLOSE_TOKEN, |out| {
-        out.extend_from_slice(&id.to_le_bytes());
-    });
+    cx.write_for_door::<Session>(&core_write(core::CLOSE_SESSION), CLOSE_TOKEN, |out| out.extend(id.to_le_bytes()));
 }
 
 fn clamp_ttl(ttl_ms: u32) -> Nanos {
@@ -118,5 +115,5 @@ fn clamp_ttl(ttl_ms: u32) -> Nanos {
 }
 
 pub(super) fn core_write(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::Core, kind, feature: 0, principal: 0, session: 0, request: 0 }
+    WriteHeader::new(RealmId::Core, kind)
 }

@@ -11,7 +11,7 @@ mod server;
 mod session;
 mod sessions;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -55,8 +55,8 @@ pub struct Native {
     pending_opens: VecDeque<PendingOpen>,
     now: Nanos,
     watches: Watches,
-    /// The connections that keep each lease alive, as a set of (lease, connection) pairs.
-    lease_holders: BTreeMap<(u64, ConnId), ()>,
+    /// The connections that keep each lease alive, as (lease, connection) pairs.
+    lease_holders: BTreeSet<(u64, ConnId)>,
     /// Entries of closed connections to remove from `lease_holders`. There may be thousands, so this happens gradually.
     closed_leases: Vec<(ConnId, Vec<u64>)>,
 }
@@ -89,7 +89,8 @@ impl Door for Native {
         cx.set_alarm(cx.now.plus(HANDSHAKE_TIMEOUT));
         let count = self.addresses.increment(remote_addr.ip());
         if self.per_address_max > 0 && count > self.per_address_max {
-            session::reject_connection(cx);
+            rejection::send_error(cx, 0, &wire::ErrorCode::TooManyConnections.into());
+            cx.close("too many connections from this address");
         }
         Session::new(remote_addr.ip())
     }
@@ -119,8 +120,6 @@ impl Door for Native {
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_alarm(self, cx);
     }
-
-    fn on_serving_changed(&mut self, _session: &mut Session, _cx: &mut Cx<'_>) {} // No response depends on the serving state.
 
     fn memory_usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
         // Each lease has an entry in both `session.leases` and `lease_holders`.
@@ -157,19 +156,13 @@ impl Door for Native {
             self.watches.cleanup_step();
             let Some((conn, leases)) = self.closed_leases.last_mut() else { continue };
             match leases.pop() {
-                Some(lease) => drop(self.lease_holders.remove(&(lease, *conn))),
+                Some(lease) => _ = self.lease_holders.remove(&(lease, *conn)),
                 None => drop(self.closed_leases.pop()),
             }
         }
     }
 
-    fn on_changes(
-        &mut self,
-        _index: Index,
-        _realm: RealmId,
-        changes: &[u8],
-        sessions: &mut impl SessionAccess<Session>,
-    ) -> bool {
+    fn on_changes(&mut self, _: Index, _: RealmId, changes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
         self.watches.on_changes(changes, sessions)
     }
 
@@ -182,9 +175,7 @@ impl Door for Native {
             return; // A client learns of its session's end at its next write.
         }
         let range = (id, ConnId { slot: 0, generation: 0 })..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });
-        let lease_holders: Vec<(u64, ConnId)> = self.lease_holders.range(range).map(|(key, ())| *key).collect();
-        for (lease, conn) in lease_holders {
-            self.lease_holders.remove(&(lease, conn));
+        for (lease, conn) in self.lease_holders.extract_if(range, |_| true) {
             sessions.with_session(conn, |session, cx| {
                 session.leases.retain(|held_lease| *held_lease != lease);
                 wire::put_frame(cx.out(), ResponseKind::LeaseExpired as u8, 0, &lease.to_le_bytes());

@@ -22,7 +22,7 @@ impl Session {
             let (session, request) = (self.session_id, header.request_id);
             let write = match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) if session == 0 || request != 0 => {
-                    WriteHeader { realm: RealmId::Kv, session, request, ..core_write(ops::WRITE) }
+                    WriteHeader { session, request, ..WriteHeader::new(RealmId::Kv, ops::WRITE) }
                 }
                 Some(RequestKind::OpenSession) => core_write(core::OPEN_SESSION),
                 Some(RequestKind::CloseSession) => WriteHeader { session, ..core_write(core::CLOSE_SESSION) },

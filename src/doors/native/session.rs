@@ -12,7 +12,7 @@ use rkyv::rancor::Failure;
 
 use crate::Native;
 use crate::rejection::{Rejection, send_error};
-use crate::wire::{self, ErrorCode, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome};
+use crate::wire::{self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
 #[derive(Debug)]
@@ -56,22 +56,9 @@ pub enum PrecheckState {
 /// The maximum number of leases that are tracked for one connection.
 const LEASES_MAX: usize = 10_000;
 
-/// The purpose of a request, stored in bit 62 of its token, above the request id. Bit 63 is `watch::TOKEN_BIT`.
-mod purpose {
-    pub const REPLY: u64 = 0;
-    /// A local read whose revision must be checked against `Session::min_revision`.
-    pub const LOCAL: u64 = 1;
-}
-
-fn token(purpose: u64, request: u64) -> u64 {
-    purpose << 62 | request
-}
-
-/// Rejects a connection whose address has reached the connection limit.
-pub(super) fn reject_connection(cx: &mut Cx<'_>) {
-    send_error(cx, 0, &ErrorCode::TooManyConnections.into());
-    cx.close("too many connections from this address");
-}
+/// Set in the token of a local read whose revision must be checked against `Session::min_revision`. The lower bits of a token
+/// hold the request id, and bit 63 is `watch::TOKEN_BIT`.
+const CHECK_REVISION_BIT: u64 = 1 << 62;
 
 impl Session {
     pub(super) fn new(remote_ip: IpAddr) -> Session {
@@ -92,32 +79,25 @@ impl Session {
     pub(super) fn on_bytes(&mut self, door: &mut Native, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
-            let frame_start = rest;
-            match wire::take_frame(&mut rest, wire::BODY_MAX) {
+            let mut after_frame = rest;
+            match wire::take_frame(&mut after_frame, wire::BODY_MAX) {
                 Ok(ParseResult::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
-                Ok(ParseResult::Frame(..)) if !cx.can_admit() => {
-                    rest = frame_start;
-                    break StopReason::NoPermits;
-                }
-                Ok(ParseResult::Frame(..)) if self.is_backpressured(cx) => {
-                    rest = frame_start;
-                    break StopReason::SessionBusy;
-                }
-                Ok(ParseResult::Frame(header, _)) if self.has_hello && self.awaits_precheck(cx, &header) => {
-                    rest = frame_start;
-                    break StopReason::SessionBusy;
-                }
+                Ok(ParseResult::Frame(..)) if !cx.can_admit() => break StopReason::NoPermits,
                 Ok(ParseResult::Frame(header, body)) => {
+                    if self.is_backpressured(cx) || self.has_hello && self.awaits_precheck(cx, &header) {
+                        break StopReason::SessionBusy;
+                    }
+                    rest = after_frame;
                     if std::mem::take(&mut self.precheck) != PrecheckState::Responded
                         && let Err(rejection) = self.on_frame(door, cx, &header, body)
                     {
                         send_error(cx, header.request_id, &rejection);
                     }
                 }
-                Err(malformed) => {
+                Err(error) => {
                     wire::put_frame_with(cx.out(), ResponseKind::Error as u8, 0, |out| {
                         out.extend_from_slice(&(ErrorCode::Malformed as u16).to_le_bytes());
-                        out.extend_from_slice(malformed.to_string().as_bytes());
+                        out.extend_from_slice(error.to_string().as_bytes());
                     });
                     cx.close("malformed frame head");
                 }
@@ -138,13 +118,7 @@ impl Session {
         is_output_full || self.pending_lists.len() >= PENDING_LISTS_MAX
     }
 
-    fn on_frame(
-        &mut self,
-        door: &mut Native,
-        cx: &mut Cx<'_>,
-        header: &wire::Header,
-        body: &[u8],
-    ) -> Result<(), Rejection> {
+    fn on_frame(&mut self, door: &mut Native, cx: &mut Cx<'_>, header: &Header, body: &[u8]) -> Result<(), Rejection> {
         let request = header.request_id;
         let kind = RequestKind::from_byte(header.kind).ok_or(ErrorCode::UnknownKind)?;
         if self.has_hello == (kind == RequestKind::Hello) {
@@ -157,11 +131,8 @@ impl Session {
         match kind {
             RequestKind::Hello => self.on_hello(door, cx, request, body),
             RequestKind::Write => self.on_write(cx, request, body),
-            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, purpose::REPLY, request, body),
-            RequestKind::ReadLocal => {
-                let purpose = if self.min_revision > 0 { purpose::LOCAL } else { purpose::REPLY };
-                self.on_read(cx, Consistency::Local, purpose, request, body)
-            }
+            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, request, body),
+            RequestKind::ReadLocal => self.on_read(cx, Consistency::Local, request, body),
             RequestKind::OpenSession => self.on_open(door, cx, request, body),
             RequestKind::CloseSession => self.on_close(door, cx, request, body),
             RequestKind::Watch => self.on_watch(door, cx, request, body),
@@ -198,21 +169,15 @@ impl Session {
         if self.session_id != 0 && request == 0 {
             return Err(ErrorCode::BadRequestId.into());
         }
-        let write = WriteHeader {
-            realm: RealmId::Kv,
-            kind: ops::WRITE,
-            feature: 0,
-            principal: 0,
-            session: self.session_id,
-            request: if self.session_id == 0 { 0 } else { request },
+        let session = self.session_id;
+        let header = |kind| WriteHeader {
+            session,
+            request: if session == 0 { 0 } else { request },
+            ..WriteHeader::new(RealmId::Kv, kind)
         };
-        let token = token(purpose::REPLY, request);
         match GuardedPut::from_write(archive) {
-            Some(guarded) => {
-                let update = WriteHeader { kind: ops::UPDATE, ..write };
-                cx.write(&update, token, |payload| guarded.write(payload))
-            }
-            None => cx.write(&write, token, |payload| payload.extend_from_slice(body)),
+            Some(guarded_put) => cx.write(&header(ops::UPDATE), request, |payload| guarded_put.write(payload)),
+            None => cx.write(&header(ops::WRITE), request, |payload| payload.extend_from_slice(body)),
         };
         Ok(())
     }
@@ -221,7 +186,6 @@ impl Session {
         &mut self,
         cx: &mut Cx<'_>,
         consistency: Consistency,
-        purpose: u64,
         request: u64,
         body: &[u8],
     ) -> Result<(), Rejection> {
@@ -229,7 +193,9 @@ impl Session {
         if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
             self.pending_lists.push(request);
         }
-        cx.read(RealmId::Kv, consistency, token(purpose, request), |query| query.extend_from_slice(body));
+        let needs_check = consistency == Consistency::Local && self.min_revision > 0;
+        let token = if needs_check { request | CHECK_REVISION_BIT } else { request };
+        cx.read(RealmId::Kv, consistency, token, |query| query.extend_from_slice(body));
         Ok(())
     }
 
@@ -274,18 +240,15 @@ impl Session {
     ) -> Result<(), Rejection> {
         let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
         cx.keep_alive(RealmId::Kv, lease);
-        if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn), ()).is_none() {
+        if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn)) {
             self.leases.push(lease);
         }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
-        cx.read(RealmId::Kv, Consistency::Linearizable, token(purpose::REPLY, request), |out| {
-            out.extend_from_slice(&query);
-        });
+        cx.read(RealmId::Kv, Consistency::Linearizable, request, |out| out.extend_from_slice(&query));
         Ok(())
     }
 
-    pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
-        let request = token & (REQUEST_MAX - 1);
+    pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, request: u64, outcome: Outcome<'_>) {
         match outcome {
             Outcome::Done { reply, .. } => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply),
             Outcome::Unknown => send_error(cx, request, &ErrorCode::UnknownOutcome.into()),
@@ -305,7 +268,7 @@ impl Session {
             self.pending_lists.swap_remove(index);
         }
         let Some(bytes) = reply else { return send_error(cx, request, &ErrorCode::Unconfirmed.into()) };
-        if token >> 62 == purpose::LOCAL
+        if token & CHECK_REVISION_BIT != 0
             && let Some(Reply { revision, .. }) = Reply::decode(&mut &bytes[..])
         {
             if revision < self.min_revision {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
 use quorate_base::Nanos;
 
@@ -31,8 +31,8 @@ struct Session {
     owner_ip: IpAddr,
     /// The number of this node's connections that use the session.
     connections: u32,
-    /// When the session became unused, and when it expires.
-    idle_period: (Nanos, Nanos),
+    idle_since: Nanos,
+    expires_at: Nanos,
 }
 
 #[derive(Debug, Default)]
@@ -54,70 +54,64 @@ pub enum Reservation {
 }
 
 impl SessionRegistry {
-    fn with_inner<R>(&self, f: impl FnOnce(&mut Inner) -> R) -> R {
-        f(&mut self.0.lock().expect("the lock is not poisoned"))
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().expect("the lock is not poisoned")
     }
 
-    /// Reserves a session for an address with the limit `max` (0 for none). Unless the result is `Reservation::LimitReached`, the caller must
-    /// later call `on_opened` or `cancel_reservation`.
+    /// Reserves a session for an address with the limit `max` (0 for none). Unless the result is `Reservation::LimitReached`, the
+    /// caller must later call `on_opened` or `cancel_reservation`.
     pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
-        self.with_inner(|inner| {
-            for _ in 0..EXPIRIES_PER_OPEN {
-                let Some(&(expires_at, id)) = inner.by_expiry.first().filter(|(expires_at, _)| *expires_at <= now)
-                else {
-                    break;
-                };
-                inner.by_expiry.remove(&(expires_at, id));
-                inner.remove(id);
-            }
-            let address = inner.addresses.entry(owner_ip.to_canonical()).or_default();
-            let mut reservation = Reservation::Granted;
-            if max > 0 && address.count >= max {
-                let Some(&(_, id)) = address.idle.first() else { return Reservation::LimitReached };
-                inner.remove(id);
-                reservation = Reservation::Evict(id);
-            }
-            inner.addresses.entry(owner_ip.to_canonical()).or_default().count += 1;
-            reservation
-        })
+        let mut inner = self.lock();
+        for _ in 0..EXPIRIES_PER_OPEN {
+            let Some(&(expires_at, id)) = inner.by_expiry.first().filter(|(time, _)| *time <= now) else { break };
+            inner.by_expiry.remove(&(expires_at, id));
+            inner.remove(id);
+        }
+        let address = inner.addresses.entry(owner_ip.to_canonical()).or_default();
+        let mut reservation = Reservation::Granted;
+        if max > 0 && address.count >= max {
+            let Some(&(_, id)) = address.idle.first() else { return Reservation::LimitReached };
+            inner.remove(id);
+            reservation = Reservation::Evict(id);
+        }
+        inner.addresses.entry(owner_ip.to_canonical()).or_default().count += 1;
+        reservation
     }
 
     /// Records a new session, which no connection uses yet.
     pub fn on_opened(&self, owner_ip: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
-        self.with_inner(|inner| {
-            let owner_ip = owner_ip.to_canonical();
-            inner.sessions.insert(id, Session { owner_ip, connections: 0, idle_period: (now, now.plus(ttl)) });
-            inner.mark_idle(id);
-        });
+        let mut inner = self.lock();
+        let owner_ip = owner_ip.to_canonical();
+        inner.sessions.insert(id, Session { owner_ip, connections: 0, idle_since: now, expires_at: now.plus(ttl) });
+        inner.mark_idle(id);
     }
 
     pub fn cancel_reservation(&self, owner_ip: IpAddr) {
-        self.with_inner(|inner| inner.release(owner_ip.to_canonical()));
+        self.lock().release(owner_ip.to_canonical());
     }
 
     /// Records that a connection starts using this session.
     pub fn attach(&self, id: u64) {
-        self.with_inner(|inner| {
-            inner.mark_active(id);
-            inner.sessions.get_mut(&id).into_iter().for_each(|session| session.connections += 1);
-        });
+        let mut inner = self.lock();
+        inner.mark_active(id);
+        inner.sessions.entry(id).and_modify(|session| session.connections += 1);
     }
 
     /// Records that a connection stops using this session.
     pub fn detach(&self, id: u64, ttl: Nanos, now: Nanos) {
-        self.with_inner(|inner| {
-            let Some(session) = inner.sessions.get_mut(&id) else { return };
-            session.connections = session.connections.saturating_sub(1);
-            if session.connections == 0 {
-                session.idle_period = (now, now.plus(ttl));
-                inner.mark_idle(id);
-            }
-        });
+        let mut inner = self.lock();
+        let Some(session) = inner.sessions.get_mut(&id) else { return };
+        session.connections = session.connections.saturating_sub(1);
+        if session.connections == 0 {
+            session.idle_since = now;
+            session.expires_at = now.plus(ttl);
+            inner.mark_idle(id);
+        }
     }
 
     /// Removes a closed session.
     pub fn on_closed(&self, id: u64) {
-        self.with_inner(|inner| inner.remove(id));
+        self.lock().remove(id);
     }
 }
 
@@ -125,16 +119,16 @@ impl Inner {
     /// Adds a session to the sets of unused sessions.
     fn mark_idle(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
-        self.by_expiry.insert((session.idle_period.1, id));
-        self.addresses.entry(session.owner_ip).or_default().idle.insert((session.idle_period.0, id));
+        self.by_expiry.insert((session.expires_at, id));
+        self.addresses.entry(session.owner_ip).or_default().idle.insert((session.idle_since, id));
     }
 
     /// Removes a session from the sets of unused sessions.
     fn mark_active(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
-        self.by_expiry.remove(&(session.idle_period.1, id));
+        self.by_expiry.remove(&(session.expires_at, id));
         if let Some(address) = self.addresses.get_mut(&session.owner_ip) {
-            address.idle.remove(&(session.idle_period.0, id));
+            address.idle.remove(&(session.idle_since, id));
         }
     }
 
@@ -201,7 +195,7 @@ mod tests {
             }
             sessions.detach(id, TTL, now);
         }
-        let inner = sessions.0.lock().unwrap();
+        let inner = sessions.lock();
         let sizes = [inner.sessions.len(), inner.addresses.len(), inner.by_expiry.len()];
         assert!(sizes.iter().all(|size| *size <= 101), "{sizes:?}");
     }

@@ -1,6 +1,7 @@
 //! The parser for filter expressions. `not` has the highest precedence, then `and`, then `or`.
 
 use super::Reason;
+use crate::scanner::Scanner;
 
 /// The maximum nesting depth of parentheses and `not`. The limit prevents a stack overflow.
 const DEPTH_MAX: u32 = 100;
@@ -18,7 +19,7 @@ pub enum Expr<T> {
 pub struct Comparison {
     pub path: Vec<String>,
     pub operator: Operator,
-    pub negated: bool,
+    pub is_negated: bool,
     pub value: String,
 }
 
@@ -33,8 +34,8 @@ pub enum Operator {
 
 impl Operator {
     /// The operator's name in Consul's error texts.
-    pub fn name(self, negated: bool) -> &'static str {
-        match (self, negated) {
+    pub fn name(self, is_negated: bool) -> &'static str {
+        match (self, is_negated) {
             (Operator::Equal, false) => "Equal",
             (Operator::Equal, true) => "Not Equal",
             (Operator::In, false) => "In",
@@ -71,16 +72,15 @@ impl<T> Expr<T> {
 }
 
 pub fn parse(text: &str) -> Result<Expr<Comparison>, Reason> {
-    let mut parser = Parser { text, position: 0 };
+    let mut parser = Parser { input: Scanner { text, position: 0 } };
     parser.skip_whitespace();
     let expr = parser.parse_or(DEPTH_MAX)?;
     parser.skip_whitespace();
-    if parser.position < text.len() { parser.syntax_error("\"and\", \"or\" or the end") } else { Ok(expr) }
+    if parser.input.position < text.len() { parser.syntax_error("\"and\", \"or\" or the end") } else { Ok(expr) }
 }
 
 struct Parser<'a> {
-    text: &'a str,
-    position: usize,
+    input: Scanner<'a>,
 }
 
 /// One side of a comparison.
@@ -90,37 +90,26 @@ enum Operand {
     Value(String),
 }
 
-impl<'a> Parser<'a> {
-    fn rest(&self) -> &'a str {
-        &self.text[self.position..]
-    }
-
+impl Parser<'_> {
     fn syntax_error<T>(&self, expected: &'static str) -> Result<T, Reason> {
-        let consumed = &self.text[..self.position];
-        let line = consumed.matches('\n').count() + 1;
-        let column = consumed.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        Err(Reason::Syntax { line, column, offset: self.position, expected })
+        let (line, column) = self.input.line_and_column();
+        Err(Reason::Syntax { line, column, offset: self.input.position, expected })
     }
 
     /// Skips whitespace. Returns false if there was none.
     fn skip_whitespace(&mut self) -> bool {
-        let rest = self.rest().trim_start_matches([' ', '\t', '\r', '\n']);
-        let start = std::mem::replace(&mut self.position, self.text.len() - rest.len());
-        self.position > start
-    }
-
-    fn consume(&mut self, token: &str) -> bool {
-        let is_match = self.rest().starts_with(token);
-        self.position += if is_match { token.len() } else { 0 };
-        is_match
+        let rest = self.input.rest().trim_start_matches([' ', '\t', '\r', '\n']);
+        let start = std::mem::replace(&mut self.input.position, self.input.text.len() - rest.len());
+        self.input.position > start
     }
 
     /// Consumes `words` in order, each surrounded by whitespace. Consumes nothing on a mismatch.
     fn consume_keywords(&mut self, words: &[&str]) -> bool {
-        let start = self.position;
-        let is_match = words.iter().all(|word| self.skip_whitespace() && self.consume(word)) && self.skip_whitespace();
+        let start = self.input.position;
+        let is_match =
+            words.iter().all(|word| self.skip_whitespace() && self.input.consume(word)) && self.skip_whitespace();
         if !is_match {
-            self.position = start;
+            self.input.position = start;
         }
         is_match
     }
@@ -145,72 +134,68 @@ impl<'a> Parser<'a> {
         if depth == 0 {
             return self.syntax_error("less nesting");
         }
-        let start = self.position;
-        if self.consume("not") && self.skip_whitespace() {
+        let start = self.input.position;
+        if self.input.consume("not") && self.skip_whitespace() {
             return Ok(Expr::Not(Box::new(self.parse_unary(depth - 1)?)));
         }
-        self.position = start;
-        if !self.consume("(") {
+        self.input.position = start;
+        if !self.input.consume("(") {
             return self.parse_comparison().map(Expr::Leaf);
         }
         self.skip_whitespace();
         let expr = self.parse_or(depth - 1)?;
         self.skip_whitespace();
-        if self.consume(")") { Ok(expr) } else { self.syntax_error("\")\"") }
+        if self.input.consume(")") { Ok(expr) } else { self.syntax_error("\")\"") }
     }
 
     fn parse_comparison(&mut self) -> Result<Comparison, Reason> {
         let left = self.parse_operand()?;
-        let negated = self.consume_keywords(&["not", "in"]);
-        if negated || self.consume_keywords(&["in"]) {
-            return match self.parse_operand()? {
-                Operand::Path(path) => {
-                    Ok(Comparison { path, operator: Operator::In, negated, value: left.into_value() })
-                }
-                Operand::Value(_) => Err(Reason::Malformed("Invalid selector")),
-            };
+        let is_negated = self.consume_keywords(&["not", "in"]);
+        if is_negated || self.consume_keywords(&["in"]) {
+            let Operand::Path(path) = self.parse_operand()? else { return Err(Reason::Malformed("Invalid selector")) };
+            return Ok(Comparison { path, operator: Operator::In, is_negated, value: left.into_value() });
         }
         let Operand::Path(path) = left else { return self.syntax_error("\"in\" or \"not in\"") };
-        let (operator, negated) = self.parse_operator()?;
+        let (operator, is_negated) = self.parse_operator()?;
         let value = if operator == Operator::Empty { String::new() } else { self.parse_operand()?.into_value() };
-        Ok(Comparison { path, operator, negated, value })
+        Ok(Comparison { path, operator, is_negated, value })
     }
 
     /// Parses the operator after a selector. Returns the operator and whether it is negated.
     fn parse_operator(&mut self) -> Result<(Operator, bool), Reason> {
-        let start = self.position;
+        let start = self.input.position;
         self.skip_whitespace();
-        for (symbol, negated) in [("==", false), ("!=", true)] {
-            if self.consume(symbol) {
+        for (symbol, is_negated) in [("==", false), ("!=", true)] {
+            if self.input.consume(symbol) {
                 self.skip_whitespace();
-                return Ok((Operator::Equal, negated));
+                return Ok((Operator::Equal, is_negated));
             }
         }
-        self.position = start;
-        for (words, operator, negated) in [
+        self.input.position = start;
+        for (words, operator, is_negated) in [
             (&["contains"][..], Operator::In, false),
             (&["not", "contains"], Operator::In, true),
             (&["matches"], Operator::Matches, false),
             (&["not", "matches"], Operator::Matches, true),
         ] {
             if self.consume_keywords(words) {
-                return Ok((operator, negated));
+                return Ok((operator, is_negated));
             }
         }
-        for (word, negated) in [("empty", false), ("not", true)] {
+        for (word, is_negated) in [("empty", false), ("not", true)] {
             if self.consume_keywords(&["is"])
-                && self.consume(word)
-                && (!negated || self.skip_whitespace() && self.consume("empty"))
+                && self.input.consume(word)
+                && (!is_negated || self.skip_whitespace() && self.input.consume("empty"))
             {
-                return Ok((Operator::Empty, negated));
+                return Ok((Operator::Empty, is_negated));
             }
-            self.position = start;
+            self.input.position = start;
         }
         self.syntax_error("an operator: ==, !=, in, contains, matches, is empty")
     }
 
     fn parse_operand(&mut self) -> Result<Operand, Reason> {
-        match self.rest().bytes().next() {
+        match self.input.rest().bytes().next() {
             Some(b'a'..=b'z' | b'A'..=b'Z') => self.parse_path().map(Operand::Path),
             Some(b'-' | b'0'..=b'9') => self.parse_number().map(Operand::Value),
             Some(b'"' | b'`') => self.parse_string().map(Operand::Value),
@@ -219,25 +204,25 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_identifier(&mut self) -> Result<String, Reason> {
-        let rest = self.rest();
+        let rest = self.input.rest();
         if !rest.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return self.syntax_error("a name");
         }
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '/')).unwrap_or(rest.len());
-        self.position += end;
+        self.input.position += end;
         Ok(rest[..end].into())
     }
 
     fn parse_path(&mut self) -> Result<Vec<String>, Reason> {
         let mut path = vec![self.parse_identifier()?];
         loop {
-            if self.consume(".") {
+            if self.input.consume(".") {
                 path.push(self.parse_identifier()?);
-            } else if self.consume("[") {
+            } else if self.input.consume("[") {
                 self.skip_whitespace();
                 path.push(self.parse_string()?);
                 self.skip_whitespace();
-                if !self.consume("]") {
+                if !self.input.consume("]") {
                     return Err(Reason::Malformed("Unclosed index expression"));
                 }
             } else {
@@ -247,7 +232,7 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_number(&mut self) -> Result<String, Reason> {
-        let rest = self.rest();
+        let rest = self.input.rest();
         let end = rest.find([' ', '\t', '\r', '\n', ')']).unwrap_or(rest.len());
         let digits = rest[..end].strip_prefix('-').unwrap_or(&rest[..end]);
         let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
@@ -255,19 +240,19 @@ impl<'a> Parser<'a> {
         if !is_number(integer) || !is_number(fraction) || integer.len() > 1 && integer.starts_with('0') {
             return Err(Reason::Malformed("Invalid number literal"));
         }
-        self.position += end;
+        self.input.position += end;
         Ok(rest[..end].into())
     }
 
     /// Parses a string: raw in backquotes, or with escapes in double quotes.
     fn parse_string(&mut self) -> Result<String, Reason> {
-        let rest = self.rest();
+        let rest = self.input.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '`')) else {
             return Err(Reason::Malformed("Invalid index"));
         };
         let Some(end) = rest[1..].find(quote) else { return Err(Reason::Malformed("Unterminated string literal")) };
         let literal = &rest[..end + 2];
-        self.position += literal.len();
+        self.input.position += literal.len();
         if quote == '`' {
             return Ok(literal[1..=end].into());
         }

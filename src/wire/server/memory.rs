@@ -35,9 +35,7 @@ impl<C> Server<C> {
         while let Some(id) = self.meter.dirty_streams.pop() {
             let Some(index) = self.stream_index(id) else { continue };
             let stream = &mut self.streams[index];
-            let Some(call) = stream.call.as_ref().filter(|_| stream.measured_usage.is_none()) else {
-                continue;
-            };
+            let Some(call) = stream.call.as_ref().filter(|_| stream.measured_usage.is_none()) else { continue };
             let mut usage = measure_call(id, call);
             usage.output += stream.output.capacity() + stream.trailers.as_ref().map_or(0, Vec::capacity);
             stream.measured_usage = Some(usage);

@@ -1,5 +1,6 @@
 use super::*;
 use crate::hpack;
+use crate::http2::frame_header;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Path(String);
@@ -12,34 +13,63 @@ impl HeaderSink for Path {
     }
 }
 
+/// The flags of a HEADERS frame for a request without a body.
+const COMPLETE: u8 = frame::END_HEADERS | frame::END_STREAM;
+
+fn raw_frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
+    [&frame_header(body.len(), kind, flags, stream), body].concat()
+}
+
 fn headers_frame(stream: u32, path: &str, flags: u8) -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     hpack::put_header(&mut block, (4, b""), path.as_bytes());
-    let mut out = Vec::new();
-    put_frame_header(&mut out, block.len(), frame::HEADERS, flags, stream);
-    out.extend(block);
-    out
+    raw_frame(frame::HEADERS, flags, stream, &block)
 }
 
 fn data_frame(stream: u32, bytes: &[u8], flags: u8) -> Vec<u8> {
+    raw_frame(frame::DATA, flags, stream, bytes)
+}
+
+fn window_update(stream: u32, increment: u32) -> Vec<u8> {
+    raw_frame(frame::WINDOW_UPDATE, 0, stream, &increment.to_be_bytes())
+}
+
+fn reset_frame(stream: u32) -> Vec<u8> {
+    raw_frame(frame::RST_STREAM, 0, stream, &error::CANCEL.to_be_bytes())
+}
+
+/// A SETTINGS frame that sets the initial window size to each of `sizes` in turn.
+fn window_settings(sizes: &[u32]) -> Vec<u8> {
+    let entries: Vec<_> = sizes.iter().map(|size| (setting::INITIAL_WINDOW_SIZE, *size)).collect();
     let mut out = Vec::new();
-    put_frame_header(&mut out, bytes.len(), frame::DATA, flags, stream);
-    out.extend_from_slice(bytes);
+    put_settings(&mut out, &entries);
     out
 }
 
 /// Feeds `input` to the server and describes the events, except the final `Incomplete`.
 fn receive(server: &mut Server<u8>, mut input: &[u8], out: &mut Vec<u8>) -> Result<Vec<String>, ConnectionError> {
+    receive_frames(server, &mut input, out)
+}
+
+/// Like `receive`, but leaves an incomplete frame in `input`.
+fn receive_frames(
+    server: &mut Server<u8>,
+    input: &mut &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Vec<String>, ConnectionError> {
     let mut events = Vec::new();
     loop {
-        match server.next_event::<Path>(&mut input, out)? {
-            Event::Incomplete(_) => return Ok(events),
+        match server.next_event::<Path>(input, out)? {
+            Event::Incomplete(needed_bytes) => {
+                assert!(needed_bytes > input.len());
+                return Ok(events);
+            }
             Event::Request { stream, headers, end_stream } => {
                 server.open(stream, end_stream, 0);
                 events.push(format!("request {stream} {} {end_stream}", headers.0));
             }
             Event::Data { stream, bytes, end_stream } => {
-                events.push(format!("content {stream} {} {end_stream}", bytes.len()));
+                events.push(format!("data {stream} {} {end_stream}", bytes.len()));
             }
             Event::Reset { stream } => {
                 server.close(stream);
@@ -64,8 +94,7 @@ fn parse_frames(out: &[u8]) -> Vec<(u8, u8, u32, usize)> {
 
 fn connected_server() -> (Server<u8>, Vec<u8>) {
     let (mut server, mut out) = (Server::default(), Vec::new());
-    let mut input = PREFACE.to_vec();
-    put_settings(&mut input, &[]);
+    let input = [PREFACE, &window_settings(&[])].concat();
     assert_eq!(receive(&mut server, &input, &mut out).unwrap(), ["window"]);
     let kinds: Vec<u8> = parse_frames(&out).iter().map(|frame| frame.0).collect();
     assert_eq!(kinds, [frame::SETTINGS, frame::WINDOW_UPDATE, frame::SETTINGS]);
@@ -75,72 +104,49 @@ fn connected_server() -> (Server<u8>, Vec<u8>) {
 
 #[test]
 fn a_call_is_received_and_answered_however_it_is_split() {
-    let mut input = PREFACE.to_vec();
-    put_settings(&mut input, &[(setting::INITIAL_WINDOW_SIZE, 70_000)]);
-    input.extend(headers_frame(1, "/a", frame::END_HEADERS));
-    input.extend(data_frame(1, b"hello", frame::END_STREAM));
-    put_frame_header(&mut input, 8, frame::PING, 0, 0);
-    input.extend(b"12345678");
-    for piece_len in [1, 7, 1000] {
-        let (mut server, mut out, mut buffered, mut events) = (Server::default(), Vec::new(), Vec::new(), Vec::new());
-        for bytes in input.chunks(piece_len) {
-            buffered.extend_from_slice(bytes);
-            let mut rest = &buffered[..];
-            loop {
-                match server.next_event::<Path>(&mut rest, &mut out).unwrap() {
-                    Event::Incomplete(needed) => {
-                        assert!(needed > rest.len());
-                        break;
-                    }
-                    Event::Request { stream, headers, end_stream } => {
-                        server.open(stream, end_stream, 0);
-                        events.push(headers.0);
-                    }
-                    Event::Data { bytes, end_stream, .. } => events.push(format!("{} {end_stream}", bytes.len())),
-                    _ => {}
-                }
-            }
-            let remaining = rest.to_vec();
-            buffered = remaining;
+    let request = [headers_frame(1, "/a", frame::END_HEADERS), data_frame(1, b"hello", frame::END_STREAM)].concat();
+    let input = [PREFACE, &window_settings(&[70_000]), &request, &raw_frame(frame::PING, 0, 0, b"12345678")].concat();
+    for chunk_len in [1, 7, 1000] {
+        let (mut server, mut out, mut buffer, mut events) = (Server::default(), Vec::new(), Vec::new(), Vec::new());
+        for bytes in input.chunks(chunk_len) {
+            buffer.extend_from_slice(bytes);
+            let mut rest = &buffer[..];
+            events.extend(receive_frames(&mut server, &mut rest, &mut out).unwrap());
+            buffer = rest.to_vec();
         }
-        assert_eq!(events, ["/a", "5 true"]);
+        assert_eq!(events, ["window", "request 1 /a false", "data 1 5 true"]);
         assert!(parse_frames(&out).contains(&(frame::PING, frame::ACK, 0, 8)), "a PING is answered at once");
         out.clear();
         server.send_headers(1, b"h", &mut out);
         server.send(1, usize::MAX, &mut out, |out| out.extend_from_slice(b"world"));
         server.finish(1, b"t", &mut out);
-        let end_stream = frame::END_HEADERS | frame::END_STREAM;
         let expected =
-            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, end_stream, 1, 1)];
+            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, COMPLETE, 1, 1)];
         assert_eq!(parse_frames(&out), expected);
-        assert!(server.call_mut(1).is_none(), "it is over");
+        assert!(server.call_mut(1).is_none(), "the stream is closed");
     }
 }
 
 #[test]
 fn output_respects_send_windows_and_buffer_capacity() {
     let (mut server, mut out) = connected_server();
-    let requests = [headers_frame(1, "/a", 5), headers_frame(3, "/b", 5)].concat();
+    let requests = [headers_frame(1, "/a", COMPLETE), headers_frame(3, "/b", COMPLETE)].concat();
     receive(&mut server, &requests, &mut out).unwrap();
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 100_000, 7));
     server.finish(1, b"t", &mut out);
-    let sent: usize = parse_frames(&out).iter().map(|frame| frame.3).sum();
-    assert_eq!((sent, server.unsent_bytes(), server.stream_unsent_bytes(1)), (65_535, 34_465, 34_465));
+    let sent_bytes: usize = parse_frames(&out).iter().map(|frame| frame.3).sum();
+    assert_eq!((sent_bytes, server.unsent_bytes(), server.stream_unsent_bytes(1)), (65_535, 34_465, 34_465));
     assert!(parse_frames(&out).iter().all(|frame| frame.3 <= frame::SIZE_MAX));
     // The first stream has used up the connection's window, so the second waits too.
     out.clear();
     server.send(3, usize::MAX, &mut out, |out| out.extend_from_slice(b"short"));
     assert_eq!((out.len(), server.unsent_bytes()), (0, 34_470));
-    let mut window_update = Vec::new();
-    put_window_update(&mut window_update, 0, 50_000);
-    assert_eq!(receive(&mut server, &window_update, &mut out).unwrap(), ["window"]);
+    assert_eq!(receive(&mut server, &window_update(0, 50_000), &mut out).unwrap(), ["window"]);
     assert!(!server.flush(usize::MAX, &mut out));
-    assert_eq!(parse_frames(&out), [(frame::DATA, 0, 3, 5)], "the first stream's own window is closed still");
+    assert_eq!(parse_frames(&out), [(frame::DATA, 0, 3, 5)], "the first stream's own window is still closed");
     out.clear();
-    window_update.clear();
-    put_window_update(&mut window_update, 1, 50_000);
-    receive(&mut server, &window_update, &mut out).unwrap();
-    assert!(server.flush(20_000, &mut out), "more would go with more room");
+    receive(&mut server, &window_update(1, 50_000), &mut out).unwrap();
+    assert!(server.flush(20_000, &mut out), "the capacity limits the output");
     assert!(server.call_mut(1).is_some());
     assert!(!server.flush(usize::MAX, &mut out));
     let last = *parse_frames(&out).last().unwrap();
@@ -151,55 +157,37 @@ fn output_respects_send_windows_and_buffer_capacity() {
 #[test]
 fn the_receive_window_is_replenished_as_data_is_consumed() {
     let (mut server, mut out) = connected_server();
-    receive(&mut server, &headers_frame(1, "/a", 4), &mut out).unwrap();
-    let piece = data_frame(1, &[0; 16_000], 0);
+    receive(&mut server, &headers_frame(1, "/a", frame::END_HEADERS), &mut out).unwrap();
+    let data = data_frame(1, &[0; 16_000], 0);
     for _ in 0..2000 {
-        receive(&mut server, &piece, &mut out).unwrap();
+        receive(&mut server, &data, &mut out).unwrap();
     }
     let update_count =
         parse_frames(&out).iter().filter(|frame| frame.0 == frame::WINDOW_UPDATE && frame.2 == 0).count();
-    assert!(update_count >= 20, "a client with 32 MB to say is never held up: {update_count}");
+    assert!(update_count >= 20, "a client can send 32 MB without blocking: {update_count}");
     // The server does not return withheld credit, so a client that keeps sending exceeds its window.
     server.withhold_credit(15 << 20);
-    let mut failure = None;
-    for index in 0..2000 {
-        if let Err(error) = receive(&mut server, &piece, &mut out) {
-            failure = Some((index, error.code));
-            break;
-        }
-    }
-    let (index, code) = failure.expect("it sends more than it may");
+    let failure = (0..2000).find_map(|index| Some((index, receive(&mut server, &data, &mut out).err()?.code)));
+    let (index, code) = failure.expect("the client exceeds its window");
     assert!(index < 1100 && code == error::FLOW_CONTROL_ERROR, "{index}");
 }
 
 #[test]
 fn continuations_are_joined_and_protocol_errors_close_the_connection() {
     let (mut server, mut out) = connected_server();
-    let full_frame = headers_frame(1, "/long", 5);
+    let full_frame = headers_frame(1, "/long", COMPLETE);
     let block = &full_frame[frame::HEADER_BYTES..];
-    let mut input = Vec::new();
-    put_frame_header(&mut input, 3, frame::HEADERS, frame::END_STREAM, 1);
-    input.extend(&block[..3]);
-    put_frame_header(&mut input, block.len() - 3, frame::CONTINUATION, frame::END_HEADERS, 1);
-    input.extend(&block[3..]);
-    assert_eq!(receive(&mut server, &input, &mut out).unwrap(), ["request 1 /long true"]);
+    let first = raw_frame(frame::HEADERS, frame::END_STREAM, 1, &block[..3]);
+    let second = raw_frame(frame::CONTINUATION, frame::END_HEADERS, 1, &block[3..]);
+    assert_eq!(receive(&mut server, &[first, second].concat(), &mut out).unwrap(), ["request 1 /long true"]);
 
-    let mut ping = Vec::new();
-    put_frame_header(&mut ping, 4, frame::PING, 0, 0);
-    ping.extend([0; 4]);
-    let mut interrupted = Vec::new();
-    put_frame_header(&mut interrupted, 1, frame::HEADERS, 0, 5);
-    interrupted.push(0x83);
-    interrupted.extend(data_frame(1, b"", 0));
-    let mut window = Vec::new();
-    put_window_update(&mut window, 0, WINDOW_MAX);
     for (bad_input, code) in [
-        (ping, error::FRAME_SIZE_ERROR),
-        (interrupted, error::PROTOCOL_ERROR),
-        (headers_frame(2, "/even", 5), error::PROTOCOL_ERROR),
-        (data_frame(9, b"nobody", 0), error::PROTOCOL_ERROR),
-        (window, error::FLOW_CONTROL_ERROR),
-        ([&[0, 0, 1, 1, 5, 0, 0, 0, 7][..], &[0xff]].concat(), error::COMPRESSION_ERROR),
+        (raw_frame(frame::PING, 0, 0, &[0; 4]), error::FRAME_SIZE_ERROR),
+        ([raw_frame(frame::HEADERS, 0, 5, &[0x83]), data_frame(1, b"", 0)].concat(), error::PROTOCOL_ERROR),
+        (headers_frame(2, "/even", COMPLETE), error::PROTOCOL_ERROR),
+        (data_frame(9, b"unopened", 0), error::PROTOCOL_ERROR),
+        (window_update(0, WINDOW_MAX), error::FLOW_CONTROL_ERROR),
+        (raw_frame(frame::HEADERS, COMPLETE, 7, &[0xff]), error::COMPRESSION_ERROR),
     ] {
         let (mut server, mut out) = connected_server();
         let error = receive(&mut server, &bad_input, &mut out).unwrap_err();
@@ -215,12 +203,10 @@ fn continuations_are_joined_and_protocol_errors_close_the_connection() {
 #[test]
 fn resetting_a_stream_drops_its_pending_output() {
     let (mut server, mut out) = connected_server();
-    receive(&mut server, &headers_frame(1, "/a", 5), &mut out).unwrap();
+    receive(&mut server, &headers_frame(1, "/a", COMPLETE), &mut out).unwrap();
     server.send(1, 10, &mut out, |out| out.extend_from_slice(&[1; 100]));
     assert_eq!(server.unsent_bytes(), 90);
-    let mut reset = Vec::new();
-    put_reset(&mut reset, 1, 8);
-    assert_eq!(receive(&mut server, &reset, &mut out).unwrap(), ["reset 1"]);
+    assert_eq!(receive(&mut server, &reset_frame(1), &mut out).unwrap(), ["reset 1"]);
     assert_eq!((server.unsent_bytes(), server.flush(1000, &mut out)), (0, false));
     assert_eq!(receive(&mut server, &data_frame(1, b"late", 0), &mut out).unwrap(), Vec::<String>::new());
 }
@@ -240,20 +226,20 @@ fn thousands_of_streams_are_reset_as_fast_as_one() {
 }
 
 #[test]
-fn long_content_is_split_in_place() {
+fn long_data_is_split_in_place() {
     for length in [0, 1, 99, 100, 101, 300, 301] {
         let content: Vec<u8> = (0..length).map(|index| index as u8).collect();
         let mut out = vec![7; 3 + frame::HEADER_BYTES];
         out.extend_from_slice(&content);
         split_data_frame(&mut out, 3, 100, 5);
-        let (mut rest, mut joined) = (&out[3..], Vec::new());
+        let (mut rest, mut joined_data) = (&out[3..], Vec::new());
         while !rest.is_empty() {
             let size = usize::from(u16::from_be_bytes([rest[1], rest[2]]));
             assert!(size <= 100 && rest[3] == frame::DATA && rest[8] == 5, "{length}");
-            joined.extend_from_slice(&rest[frame::HEADER_BYTES..frame::HEADER_BYTES + size]);
+            joined_data.extend_from_slice(&rest[frame::HEADER_BYTES..frame::HEADER_BYTES + size]);
             rest = &rest[frame::HEADER_BYTES + size..];
         }
-        assert_eq!(joined, content);
+        assert_eq!(joined_data, content);
     }
 }
 
@@ -262,15 +248,13 @@ fn long_content_is_split_in_place() {
 fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
     let (mut server, mut out) = connected_server();
     let ids = (0..9_900).map(|index| 1 + 2 * index);
-    let requests: Vec<u8> = ids.flat_map(|id| headers_frame(id, "/a", 5)).collect();
+    let requests: Vec<u8> = ids.flat_map(|id| headers_frame(id, "/a", COMPLETE)).collect();
     receive(&mut server, &requests, &mut out).unwrap();
-    let entries: Vec<(u16, u32)> = (0..2_700).map(|index| (setting::INITIAL_WINDOW_SIZE, index)).collect();
-    let mut frame = Vec::new();
-    put_settings(&mut frame, &entries);
+    let frame = window_settings(&Vec::from_iter(0..2_700));
     for _ in 0..40 {
         receive(&mut server, &frame, &mut out).unwrap();
     }
-    assert_eq!(server.stream_scans, 0, "no entry looks at the streams");
+    assert_eq!(server.stream_scans, 0, "no setting causes a scan of the streams");
     out.clear();
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 5_000, 7));
     assert_eq!(parse_frames(&out), [(frame::DATA, 0, 1, 2_699)], "the last entry counts");
@@ -278,23 +262,7 @@ fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
 
 #[test]
 fn a_new_initial_window_cannot_overflow_a_stream_window() {
-    let settings = |values: &[u32]| {
-        let mut out = Vec::new();
-        let entries: Vec<_> = values.iter().map(|value| (setting::INITIAL_WINDOW_SIZE, *value)).collect();
-        put_settings(&mut out, &entries);
-        out
-    };
-    let window_update = |stream, increment| {
-        let mut out = Vec::new();
-        put_window_update(&mut out, stream, increment);
-        out
-    };
-    let reset = |stream| {
-        let mut out = Vec::new();
-        put_reset(&mut out, stream, 8);
-        out
-    };
-    let requests = [headers_frame(1, "/a", 5), window_update(1, 1_000)].concat();
+    let requests = [headers_frame(1, "/a", COMPLETE), window_update(1, 1_000)].concat();
     for (values, is_valid) in [
         (&[WINDOW_MAX - 1_000][..], true),
         (&[WINDOW_MAX - 999], false),
@@ -304,7 +272,7 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
     ] {
         let (mut server, mut out) = connected_server();
         receive(&mut server, &requests, &mut out).unwrap();
-        let code = receive(&mut server, &settings(values), &mut out).map_err(|error| error.code);
+        let code = receive(&mut server, &window_settings(values), &mut out).map_err(|error| error.code);
         assert_eq!(code.err(), (!is_valid).then_some(error::FLOW_CONTROL_ERROR), "{values:?}");
     }
     // The window of a closed stream cannot overflow, but detecting that takes a scan. A client that causes too many scans is
@@ -312,9 +280,13 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
     let (mut server, mut out) = connected_server();
     let failure = (0..).find_map(|index| {
         let id = 1 + 2 * index;
-        let round =
-            [headers_frame(id, "/a", 5), window_update(id, 1_000), reset(id), settings(&[WINDOW_MAX, 0])].concat();
-        receive(&mut server, &round, &mut out).err().map(|error| (index, error.code))
+        let frames = [
+            headers_frame(id, "/a", COMPLETE),
+            window_update(id, 1_000),
+            reset_frame(id),
+            window_settings(&[WINDOW_MAX, 0]),
+        ];
+        receive(&mut server, &frames.concat(), &mut out).err().map(|error| (index, error.code))
     });
     assert_eq!(failure, Some((STREAM_SCANS_MAX, error::ENHANCE_YOUR_CALM)));
 }

@@ -12,7 +12,7 @@ pub struct Handle(u32);
 #[derive(Debug)]
 pub struct IntervalTree<T> {
     nodes: Vec<Node<T>>,
-    free: Vec<u32>,
+    free_nodes: Vec<u32>,
     root: u32,
     len: usize,
 }
@@ -35,7 +35,7 @@ const NONE: u32 = u32::MAX;
 
 impl<T> Default for IntervalTree<T> {
     fn default() -> IntervalTree<T> {
-        IntervalTree { nodes: Vec::new(), free: Vec::new(), root: NONE, len: 0 }
+        IntervalTree { nodes: Vec::new(), free_nodes: Vec::new(), root: NONE, len: 0 }
     }
 }
 
@@ -59,7 +59,7 @@ impl<T> IntervalTree<T> {
             right: NONE,
             max_end_node: NONE,
         };
-        let index = match self.free.pop() {
+        let index = match self.free_nodes.pop() {
             Some(index) => {
                 self.nodes[index as usize] = node;
                 index
@@ -80,8 +80,9 @@ impl<T> IntervalTree<T> {
         let value = self.nodes.get_mut(handle.0 as usize)?.value.take()?;
         self.root = self.remove_node(self.root, handle.0);
         let node = &mut self.nodes[handle.0 as usize];
-        (node.start, node.end) = (Box::default(), None);
-        self.free.push(handle.0);
+        node.start = Box::default();
+        node.end = None;
+        self.free_nodes.push(handle.0);
         self.len -= 1;
         Some(value)
     }
@@ -213,11 +214,8 @@ impl<T> IntervalTree<T> {
             self.nodes[successor as usize].left = left;
             return self.balance(successor);
         }
-        if self.is_before(target, index) {
-            self.nodes[index as usize].left = self.remove_node(left, target);
-        } else {
-            self.nodes[index as usize].right = self.remove_node(right, target);
-        }
+        let is_left = self.is_before(target, index);
+        *self.child(index, is_left) = self.remove_node(if is_left { left } else { right }, target);
         self.balance(index)
     }
 }
@@ -263,11 +261,10 @@ mod tests {
                 let mut actual = Vec::new();
                 ranges.find(&probe, |handle, value| actual.push((handle, *value)));
                 actual.sort();
-                let mut expected: Vec<_> = list
+                let matches = list
                     .iter()
-                    .filter(|(_, start, end, _)| *start <= probe && end.as_ref().is_none_or(|end| probe < *end))
-                    .map(|(handle, _, _, value)| (*handle, *value))
-                    .collect();
+                    .filter(|(_, start, end, _)| *start <= probe && end.as_ref().is_none_or(|end| probe < *end));
+                let mut expected: Vec<_> = matches.map(|(handle, _, _, value)| (*handle, *value)).collect();
                 expected.sort();
                 assert_eq!(actual, expected, "seed {seed} step {step} key {probe:?}");
             }
@@ -281,10 +278,8 @@ mod tests {
     #[test]
     fn no_order_of_keys_makes_the_tree_deep() {
         fn depth(ranges: &IntervalTree<()>, index: u32) -> u32 {
-            ranges
-                .nodes
-                .get(index as usize)
-                .map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
+            let node = ranges.nodes.get(index as usize);
+            node.map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
         }
         // Regression: an earlier version took its node priorities from this generator, so these keys degenerated the tree into a
         // list.

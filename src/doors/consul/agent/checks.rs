@@ -1,87 +1,62 @@
 //! `/v1/agent/check/`: registers, updates and lists the checks of the client's host.
 
 use quorate_base::Nanos;
-use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::Check;
-use quorate_realms::catalog::rules::{Access, Resource};
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::{SERF_CHECK_ID, State};
-use serde_json::{Map, Value};
+use serde_json::json;
 
-use crate::context::Context;
 use crate::definitions::{CheckDefinition, OUTPUT_MAX};
-use crate::error::{ApiError, decode_error};
 use crate::filter_fields;
 use crate::host::Host;
-use crate::lists::ListSource;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
-use crate::progress::ReadResult;
+use crate::prelude::*;
 use crate::records::put_check;
-use crate::reply::Reply;
-use crate::request::{Request, Via};
-use crate::schema::{self, decode};
-
-const STATUSES: [&str; 3] = ["passing", "warning", "critical"];
+use crate::request::Via;
+use crate::schema::format_duration;
 
 pub fn is_valid_status(status: &str) -> bool {
-    STATUSES.contains(&status)
+    matches!(status, "passing" | "warning" | "critical")
 }
 
-/// A check to be registered.
+/// A check that a client registers for its host.
 pub struct CheckRegistration<'a> {
     pub id: &'a str,
-    pub name: &'a str,
-    pub notes: &'a str,
-    pub status: &'a str,
+    /// The id of the check's service. Empty for a node check.
     pub service: &'a str,
-    /// The interval and timeout, formatted for responses.
-    pub interval: &'a str,
-    pub timeout: &'a str,
-    pub definition: &'a CheckDefinition,
+    /// The check as the client has sent it.
+    pub object: &'a JsonObject,
+    pub definition: CheckDefinition,
+    /// Formats the interval and the timeout for responses.
+    pub format_duration: fn(Nanos) -> String,
 }
 
 impl CheckRegistration<'_> {
     /// Appends the registration. An existing check keeps its status and output.
     pub fn push(
-        &self,
+        self,
         request: &Request,
         context: &Context<'_>,
         host: &Host,
         state: &State,
         ops: &mut Ops,
     ) -> Result<(), ApiError> {
-        let CheckDefinition { kind, ttl, deregister_after, ref probe, .. } = *self.definition;
-        let is_agent_probe = matches!(request.via, Via::Agent(_)) && self.definition.is_probe();
-        let probe = if is_agent_probe {
-            ""
-        } else {
-            require_supported_kind(kind, request, context, host).map(|()| &**probe)?
-        };
-        let mut fields = Map::new();
-        for (name, value) in [
-            ("Name", self.name),
-            ("Notes", self.notes),
-            ("Type", kind),
-            ("Interval", self.interval),
-            ("Timeout", self.timeout),
-        ] {
-            fields.insert(name.into(), value.into());
+        let CheckRegistration { id, service, object, definition, format_duration } = self;
+        let text = |name| schema::text(object, name).map_err(decode_error);
+        let (name, notes, status) = (text("Name")?, text("Notes")?, text("Status")?);
+        let definition = definition.registered_by(context.registrant(request).for_host(host));
+        let CheckDefinition { kind, interval, timeout, ttl, deregister_after, .. } = definition;
+        // A client agent runs its own probes, so the catalog stores no probe settings for its checks.
+        let is_agent_probe = matches!(request.via, Via::Agent(_)) && definition.is_probe();
+        if !is_agent_probe {
+            require_supported_kind(kind, request, context, host)?;
         }
-        let body = schema::normalize(schema::CHECK, &fields).map_err(decode_error)?;
-        let old = state.check(&host.name, self.id);
-        let status = if self.status.is_empty() { "critical" } else { self.status };
-        let (status, output) = old.map_or((status, ""), |old| (old.status, old.output));
-        let check = Check {
-            id: self.id,
-            status,
-            output,
-            service: self.service,
-            ttl,
-            deregister_after,
-            probe,
-            body: &body,
-            ..Check::default()
-        };
+        let probe = if is_agent_probe { "" } else { &definition.probe };
+        let (interval, timeout) = (format_duration(interval), format_duration(timeout));
+        let fields = json!({"Name": name, "Notes": notes, "Type": kind, "Interval": interval, "Timeout": timeout});
+        let body = &schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
+        let status = if status.is_empty() { "critical" } else { status };
+        let (status, output) = state.check(&host.name, id).map_or((status, ""), |old| (old.status, old.output));
+        let check = Check { id, status, output, service, ttl, deregister_after, probe, body, ..Check::default() };
         ops.push(&Op::Check(Verb::Set, &host.name, check));
         Ok(())
     }
@@ -105,25 +80,24 @@ fn require_supported_kind(kind: &str, request: &Request, context: &Context<'_>, 
         "script" => return super::require_operator(request, context, "a script check"),
         _ => return Ok(()),
     };
-    Err(ApiError::new(500, error))
+    Err(server_error(error))
 }
 
 /// Returns the id of a standalone check: the first nonempty field of `ID`, `CheckID` and `Name`.
-pub fn check_id(check: &Map<String, Value>) -> Result<&str, String> {
+pub fn check_id(check: &JsonObject) -> Result<&str, String> {
     let ids = [schema::text(check, "ID")?, schema::text(check, "CheckID")?, schema::text(check, "Name")?];
     Ok(ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default())
 }
 
 /// Parses and validates a standalone check, which is registered separately from any service.
-pub fn parse_definition(check: &Map<String, Value>) -> Result<CheckDefinition, ApiError> {
+pub fn parse_definition(check: &JsonObject) -> Result<CheckDefinition, ApiError> {
     let text = |name| schema::text(check, name).map_err(decode_error);
     let (name, status) = (text("Name")?, text("Status")?);
-    let bad_request = |error: String| ApiError::new(400, error);
     if name.is_empty() {
-        return Err(bad_request("Missing check name".into()));
+        return Err(bad_request("Missing check name"));
     }
     if !status.is_empty() && !is_valid_status(status) {
-        return Err(bad_request("Bad check status".into()));
+        return Err(bad_request("Bad check status"));
     }
     CheckDefinition::parse(check).map_err(|error| bad_request(format!("Invalid check: {error}")))
 }
@@ -131,31 +105,23 @@ pub fn parse_definition(check: &Map<String, Value>) -> Result<CheckDefinition, A
 pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
-    let (name, status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
+    // As in Consul, a field of the wrong type is reported before any other error.
+    let (_name, _status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
     let definition = parse_definition(&object)?;
     let host = context.agent_host(request, state)?;
-    let definition = definition.registered_by(context.registrant(request).for_host(&host));
     if !service.is_empty() && state.service(&host.name, service).is_none() {
         return Err(ApiError::new(404, format!("ServiceID {service:?} does not exist")));
     }
     host.register(ops);
-    let registration = CheckRegistration {
-        id: check_id(&object).map_err(decode_error)?,
-        name,
-        notes: text("Notes")?,
-        status,
-        service,
-        interval: &schema::format_duration(definition.interval),
-        timeout: &schema::format_duration(definition.timeout),
-        definition: &definition,
-    };
+    let id = check_id(&object).map_err(decode_error)?;
+    let registration = CheckRegistration { id, service, object: &object, definition, format_duration };
     registration.push(request, context, &host, state, ops)?;
     Ok(WritePlan::Commit(respond_empty))
 }
 
 /// Finds the check whose id is in the request path.
 fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Check<'a>, ApiError> {
-    let id = String::from_utf8_lossy(request.key());
+    let id = request.key_text();
     let check = state.check(&host.name, &id).filter(|check| check.id != SERF_CHECK_ID);
     check.ok_or_else(|| {
         let text = format!("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.");
@@ -194,7 +160,8 @@ fn update_ttl_check(
     context: &Context<'_>,
     state: &State,
     ops: &mut Ops,
-    (status, output): (&str, &str),
+    status: &str,
+    output: &str,
 ) -> WriteResult {
     let host = context.agent_host(request, state)?;
     let (old, output) = (find(request, &host, state)?, truncate_output(output));
@@ -202,8 +169,7 @@ fn update_ttl_check(
     require_write(&old, context, &host, state)?;
     // A client agent may update checks without a TTL, to report the results of its probes.
     if old.ttl == 0 && !matches!(request.via, Via::Agent(_)) {
-        let text = format!("CheckID {:?} does not have associated TTL", old.id);
-        return Err(ApiError::new(500, text));
+        return Err(server_error(format!("CheckID {:?} does not have associated TTL", old.id)));
     }
     let check = Check { id: old.id, status, output: &output, ..Check::default() };
     ops.push(&Op::CheckStatus(&host.name, check));
@@ -213,20 +179,14 @@ fn update_ttl_check(
     }
 }
 
-fn note_param(request: &Request) -> String {
-    request.param("note").unwrap_or_default().into_owned()
-}
-
-pub fn pass(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    update_ttl_check(request, context, state, ops, ("passing", &note_param(request)))
-}
-
-pub fn warn(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    update_ttl_check(request, context, state, ops, ("warning", &note_param(request)))
-}
-
-pub fn fail(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    update_ttl_check(request, context, state, ops, ("critical", &note_param(request)))
+/// Handles `pass`, `warn` and `fail`, which take the status from the route and the output from `?note`.
+pub fn set_status(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let status = match request.route.path {
+        "/v1/agent/check/pass/" => "passing",
+        "/v1/agent/check/warn/" => "warning",
+        _ => "critical",
+    };
+    update_ttl_check(request, context, state, ops, status, &request.param("note").unwrap_or_default())
 }
 
 pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
@@ -234,9 +194,9 @@ pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let (status, output) = (text("Status")?, text("Output")?);
     if !is_valid_status(status) {
-        return Err(ApiError::new(400, format!("Invalid check status: '{status}'")));
+        return Err(bad_request(format!("Invalid check status: '{status}'")));
     }
-    update_ttl_check(request, context, state, ops, (status, output))
+    update_ttl_check(request, context, state, ops, status, output)
 }
 
 /// Lists the host's checks except `serfHealth`, which the servers manage.
@@ -246,22 +206,13 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     reply.list_enclosed(request, filter_fields::CHECK, &source, (b"{", b"}"), |rows, _, record| {
         let Some(check) = Check::open(record).filter(|check| check.id != SERF_CHECK_ID) else { return };
         let service = state.service(&host.name, check.service).unwrap_or_default();
-        let (resource, name) =
-            if service.name.is_empty() { (Resource::Node, &*host.name) } else { (Resource::Service, service.name) };
-        if context.can_read(resource, name) {
-            rows.add_named(check.id, |out| {
-                put_check(out, &host.name, &Check { create: 0, modify: 0, ..check }, &service)
-            });
+        let is_visible = match service.name {
+            "" => context.can_read(Resource::Node, &host.name),
+            name => context.can_read(Resource::Service, name),
+        };
+        if is_visible {
+            let check = Check { create: 0, modify: 0, ..check };
+            rows.add_named(check.id, |out| put_check(out, &host.name, &check, &service));
         }
     })
-}
-
-/// Formats a duration of a check inside a service definition. An unset duration is empty.
-pub fn format_optional_duration(duration: Nanos) -> String {
-    if duration.0 == 0 { String::new() } else { schema::format_duration(duration) }
-}
-
-/// Returns the check's object unless it is missing or empty.
-pub fn non_empty(check: &Value) -> Option<&Map<String, Value>> {
-    check.as_object().filter(|check| !check.is_empty())
 }

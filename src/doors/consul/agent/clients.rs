@@ -3,22 +3,13 @@
 //! An agent's `serfHealth` is a TTL check. A heartbeat therefore only resets a timer on the leader, and the check turns critical
 //! if the agent dies.
 
-use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{Check, Node};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::{SERF_CHECK_ID, State};
 use serde_json::json;
 
 use super::services::validate_meta;
-use crate::context::Context;
-use crate::error::{ApiError, decode_error};
 use crate::host::{self, ALIVE_OUTPUT};
-use crate::json::put_value;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
-use crate::progress::{Progress, ReadResult};
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
+use crate::prelude::*;
 
 /// An agent counts as dead after this many nanoseconds without a heartbeat.
 const HEARTBEAT_TTL_NS: u64 = 10_000_000_000;
@@ -51,7 +42,7 @@ pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &
     }
     let meta = schema::get(&object, "Meta").as_object().cloned().unwrap_or_default();
     if let Some(error) = validate_meta(&meta).or_else(|| schema::node_body(&object).err()) {
-        return Err(ApiError::new(400, format!("node_meta is invalid: {error}")));
+        return Err(bad_request(format!("node_meta is invalid: {error}")));
     }
     let address = Some(text("Address")?).filter(|address| !address.is_empty()).unwrap_or(&client_ip);
     let body = host::node_body(context.datacenter(), address, &meta);

@@ -1,18 +1,12 @@
 //! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status for load balancers.
 
+use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{Check, Service};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::{SERF_CHECK_ID, State};
 
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::context::Context;
-use crate::error::ApiError;
 use crate::health;
-use crate::json::{ObjectWriter, put_list, put_text};
-use crate::progress::{Progress, ReadResult};
+use crate::prelude::*;
 use crate::records::parse_fields;
-use crate::reply::Reply;
-use crate::request::Request;
 
 /// The health of a check or a service, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,39 +45,31 @@ fn aggregated_health(state: &State, node: &str, service: &str) -> Health {
     service_checks(state, node, service).map(|check| Health::from_check(&check)).max().unwrap_or(Health::Passing)
 }
 
-fn wants_text(request: &Request) -> bool {
-    request.accepts_text || request.param("format").is_some_and(|format| format == "text")
-}
-
-/// Sets the status code and reason. If the client wants plain text, `status` replaces the body.
-fn set_status(request: &Request, reply: &mut Reply, code: u16, status: String) {
+/// Completes the response with a status code and its reason. If the client wants plain text, the reason replaces the body.
+fn set_status(request: &Request, reply: &mut Reply, code: u16, reason: String) -> ReadResult {
     reply.status = code;
-    if wants_text(request) {
+    if request.accepts_text || request.param("format").is_some_and(|format| format == "text") {
         reply.content_type = "text/plain";
-        reply.body = status.clone().into_bytes();
+        reply.body = reason.clone().into_bytes();
     }
-    reply.add_header("X-Consul-Reason", status);
+    reply.add_header("X-Consul-Reason", reason);
+    Ok(Progress::Done)
 }
 
 pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent_host(request, state)?;
-    let id = String::from_utf8_lossy(request.key());
+    let id = request.key_text();
     if id.is_empty() {
-        return Err(ApiError::new(500, "Missing serviceID"));
+        return Err(server_error("Missing serviceID"));
     }
-    match state.service(&host.name, &id) {
-        Some(service) => {
-            context.require(Resource::Service, Access::ToRead, service.name)?;
-            let health = aggregated_health(state, &host.name, service.id);
-            put_service_health(&mut reply.body, context, state, &host.name, &service);
-            set_status(request, reply, health.http_status(), health.name().into());
-        }
-        None => {
-            reply.body.extend_from_slice(br#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#);
-            set_status(request, reply, 404, format!("ServiceId {id} not found"));
-        }
-    }
-    Ok(Progress::Done)
+    let Some(service) = state.service(&host.name, &id) else {
+        reply.body.extend_from_slice(br#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#);
+        return set_status(request, reply, 404, format!("ServiceId {id} not found"));
+    };
+    context.require(Resource::Service, Access::ToRead, service.name)?;
+    let health = aggregated_health(state, &host.name, service.id);
+    put_service_health(&mut reply.body, context, state, &host.name, &service);
+    set_status(request, reply, health.http_status(), health.name().into())
 }
 
 /// The response of `by_name` is built in one turn, so its size is limited.
@@ -92,9 +78,9 @@ const RESPONSE_MAX: usize = 4 << 20;
 /// Reports the worst status among the host's instances of the service.
 pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent_host(request, state)?;
-    let name = String::from_utf8_lossy(request.key());
+    let name = request.key_text();
     if name.is_empty() {
-        return Err(ApiError::new(500, "Missing service Name"));
+        return Err(server_error("Missing service Name"));
     }
     context.require(Resource::Service, Access::ToRead, &*name)?;
     let instances: Vec<_> =
@@ -105,26 +91,22 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
         }
     });
     if reply.body.len() > RESPONSE_MAX {
-        return Err(ApiError::new(500, "the response is too large; use /v1/health/service/NAME"));
+        return Err(server_error("the response is too large; use /v1/health/service/NAME"));
     }
     match instances.iter().map(|service| aggregated_health(state, &host.name, service.id)).max() {
         Some(health) => set_status(request, reply, health.http_status(), health.name().into()),
         None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
     }
-    Ok(Progress::Done)
 }
 
 fn put_service_health(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, service: &Service<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("AggregatedStatus", aggregated_health(state, node, service.id).name());
     services::put_agent_service(object.field("Service"), context, service, "");
-    put_list(
-        object.field("Checks"),
-        health::limit_checks(node, service, service_checks(state, node, service.id)),
-        |out, check| {
-            put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
-        },
-    );
+    let checks = health::limit_checks(node, service, service_checks(state, node, service.id));
+    put_list(object.field("Checks"), checks, |out, check| {
+        put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
+    });
     object.end();
 }
 
@@ -136,9 +118,9 @@ fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, ta
     let mut object = ObjectWriter::begin(out);
     object.text("Node", node);
     object.text("CheckID", check.id);
-    put_text(object.field("Name"), body["Name"].as_str().unwrap_or_default());
+    object.text("Name", body["Name"].as_str().unwrap_or_default());
     object.text("Status", check.status);
-    put_text(object.field("Notes"), body["Notes"].as_str().unwrap_or_default());
+    object.text("Notes", body["Notes"].as_str().unwrap_or_default());
     object.text("Output", check.output);
     object.text("ServiceID", check.service);
     object.text("ServiceName", service);
@@ -146,7 +128,5 @@ fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, ta
     object.text("Type", "");
     object.number("ExposedPort", 0);
     object.raw("Definition", EMPTY_DEFINITION);
-    object.number("CreateIndex", 0);
-    object.number("ModifyIndex", 0);
-    object.end();
+    object.end_with_indexes(0, 0);
 }

@@ -2,40 +2,30 @@
 
 use std::net::IpAddr;
 
+use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::SERVER_SERVICE;
 use quorate_realms::catalog::records::{Check, Service};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::tables::key;
-use quorate_realms::catalog::topics::Notification;
-use quorate_realms::catalog::{SERVER_SERVICE, State};
-use serde_json::{Map, Value, json};
+use quorate_realms::catalog::tables::{TableId, key};
+use quorate_wire::filter::parse_bool;
+use serde_json::{Map, json};
 
-use super::checks::{self, CheckRegistration, is_valid_status};
+use super::checks::{CheckRegistration, is_valid_status};
 use crate::catalog::ServiceParts;
-use crate::context::Context;
 use crate::definitions::CheckDefinition;
-use crate::error::{ApiError, decode_error};
 use crate::filter_fields;
 use crate::host::Host;
-use crate::json::{ObjectWriter, put_value};
-use crate::lists::ListSource;
-use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
-use crate::progress::{Progress, ReadResult};
+use crate::prelude::*;
 use crate::records::parse_fields;
-use crate::reply::Reply;
-use crate::request::Request;
-use crate::schema::{self, decode};
 
 /// The maximum number of checks in one registration. The limit bounds the work of the turn that parses them all.
 const CHECKS_MAX: usize = 256;
 
 /// A validated registration of a service.
 pub struct Registration {
-    pub service: Map<String, Value>,
+    pub service: JsonObject,
     /// Each check with its `CheckID` and `Name` filled in, and its definition.
-    pub checks: Vec<(Map<String, Value>, CheckDefinition)>,
+    pub checks: Vec<(JsonObject, CheckDefinition)>,
 }
 
 impl Registration {
@@ -45,16 +35,12 @@ impl Registration {
         if schema::get(&service, "Meta").is_null() {
             service.insert("Meta".into(), Map::new().into());
         }
-        let bad_request = |error: String| ApiError::new(400, error);
         if schema::text(&service, "Name").map_err(decode_error)?.is_empty() {
-            return Err(bad_request("Missing service name".into()));
+            return Err(bad_request("Missing service name"));
         }
         validate_and_complete(&mut service).map_err(bad_request)?;
         let parts = ServiceParts::parse(&service, "Name")?;
-        let single_check = schema::get(&service, "Check");
-        let check_list = schema::get(&service, "Checks").as_array().map_or(&[][..], Vec::as_slice);
-        let check_specs: Vec<_> =
-            std::iter::once(single_check).chain(check_list).filter_map(checks::non_empty).collect();
+        let check_specs: Vec<_> = schema::checks(&service).filter(|check| !check.is_empty()).collect();
         if check_specs.len() > CHECKS_MAX {
             let text =
                 format!("a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register");
@@ -66,18 +52,14 @@ impl Registration {
                 CheckDefinition::parse(check).map_err(|error| bad_request(format!("Invalid check: {error}")))?;
             let text = |name| schema::text(check, name).map_err(decode_error);
             if !text("Status")?.is_empty() && !is_valid_status(text("Status")?) {
-                return Err(bad_request("Status for checks must 'passing', 'warning', 'critical'".into()));
+                return Err(bad_request("Status for checks must 'passing', 'warning', 'critical'"));
             }
             let suffix = if check_specs.len() == 1 { String::new() } else { format!(":{}", index + 1) };
             let mut named_check = (*check).clone();
-            for (field, default) in [
-                ("CheckID", format!("service:{}{suffix}", parts.id)),
-                ("Name", format!("Service '{}' check", parts.name)),
-            ] {
-                named_check.insert(
-                    field.into(),
-                    Some(text(field)?).filter(|value| !value.is_empty()).unwrap_or(&default).into(),
-                );
+            let default_id = format!("service:{}{suffix}", parts.id);
+            for (field, default) in [("CheckID", default_id), ("Name", format!("Service '{}' check", parts.name))] {
+                let value = text(field)?;
+                named_check.insert(field.into(), if value.is_empty() { default.into() } else { value.into() });
             }
             checks.push((named_check, definition));
         }
@@ -92,21 +74,14 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
     let mut ids = Vec::new();
+    // Unlike a standalone check, a check inside a service definition shows an unset duration as an empty string.
+    let format_duration =
+        |duration: Nanos| if duration.0 == 0 { String::new() } else { schema::format_duration(duration) };
     for (check, definition) in check_specs {
-        let text = |name| schema::text(&check, name).map_err(decode_error);
-        let definition = definition.registered_by(context.registrant(request).for_host(&host));
-        let registration = CheckRegistration {
-            id: text("CheckID")?,
-            name: text("Name")?,
-            notes: text("Notes")?,
-            status: text("Status")?,
-            service: parts.id,
-            interval: &checks::format_optional_duration(definition.interval),
-            timeout: &checks::format_optional_duration(definition.timeout),
-            definition: &definition,
-        };
+        let id = schema::text(&check, "CheckID").map_err(decode_error)?;
+        let registration = CheckRegistration { id, service: parts.id, object: &check, definition, format_duration };
         registration.push(request, context, &host, state, ops)?;
-        ids.push(registration.id.to_owned());
+        ids.push(id.to_owned());
     }
     if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true")) {
         let is_stale = |check: &Check<'_>| !ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
@@ -118,7 +93,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
 }
 
 /// Removes the sidecar's definition. It may contain a token, so it must not reach the catalog.
-fn drop_sidecar(service: &mut Map<String, Value>) {
+fn drop_sidecar(service: &mut JsonObject) {
     for (name, value) in service.iter_mut() {
         if let Some(connect) = value.as_object_mut().filter(|_| name.eq_ignore_ascii_case("Connect")) {
             connect.retain(|name, _| !name.replace('_', "").eq_ignore_ascii_case("SidecarService"));
@@ -127,7 +102,7 @@ fn drop_sidecar(service: &mut Map<String, Value>) {
 }
 
 /// Validates a service and adds the tagged addresses that a Consul agent would add.
-fn validate_and_complete(service: &mut Map<String, Value>) -> Result<(), String> {
+fn validate_and_complete(service: &mut JsonObject) -> Result<(), String> {
     drop_sidecar(service);
     if let Some(weights) = schema::get(service, "Weights").as_object() {
         for name in ["Passing", "Warning"] {
@@ -141,32 +116,30 @@ fn validate_and_complete(service: &mut Map<String, Value>) -> Result<(), String>
     if let Some(error) = schema::get(service, "Meta").as_object().and_then(validate_meta) {
         return Err(format!("Invalid Service Meta: {error}"));
     }
-    let address = schema::text(service, "Address")?.parse::<IpAddr>();
-    let Ok(address) = address else { return Ok(()) };
+    let Ok(address) = schema::text(service, "Address")?.parse::<IpAddr>() else { return Ok(()) };
     if address.is_unspecified() {
         return Err("Invalid service address".into());
     }
     let mut tagged_addresses = schema::get(service, "TaggedAddresses").as_object().cloned().unwrap_or_default();
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
-    for net in ["lan", "wan"] {
+    for network in ["lan", "wan"] {
         let entry = json!({"Address": address.to_string(), "Port": schema::get(service, "Port")});
-        tagged_addresses.entry(format!("{net}_{family}")).or_insert(entry);
+        tagged_addresses.entry(format!("{network}_{family}")).or_insert(entry);
     }
     service.retain(|name, _| !name.replace('_', "").eq_ignore_ascii_case("TaggedAddresses"));
     service.insert("TaggedAddresses".into(), tagged_addresses.into());
     Ok(())
 }
 
-pub fn validate_meta(meta: &Map<String, Value>) -> Option<String> {
+pub fn validate_meta(meta: &JsonObject) -> Option<String> {
     if meta.len() > 64 {
         return Some("Node metadata cannot contain more than 64 key/value pairs".into());
     }
-    let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     meta.iter().find_map(|(name, value)| {
         let value = value.as_str().unwrap_or_default();
         let error = match name {
             _ if name.is_empty() => "Key cannot be blank",
-            _ if !name.bytes().all(is_valid_byte) => "Key contains invalid characters",
+            _ if !has_simple_chars(name) => "Key contains invalid characters",
             _ if name.len() > 128 => "Key is too long (limit: 128 characters)",
             _ if name.starts_with("consul-") => "Key prefix 'consul-' is reserved for internal use",
             _ if value.len() > 512 => "Value is too long (limit: 512 characters)",
@@ -178,7 +151,7 @@ pub fn validate_meta(meta: &Map<String, Value>) -> Option<String> {
 
 /// Finds the service whose id is in the request path. The `consul` service is reserved for the servers.
 fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<'a>, ApiError> {
-    let id = String::from_utf8_lossy(request.key());
+    let id = request.key_text();
     let service = state.service(&host.name, &id).filter(|service| service.id != SERVER_SERVICE);
     service.ok_or_else(|| {
         let text = format!("Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name.");
@@ -199,22 +172,12 @@ pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 
 fn parse_enable(request: &Request) -> Result<bool, ApiError> {
-    match request.param("enable").as_deref() {
-        None => Err(ApiError::new(400, "Missing value for enable")),
-        Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
-        Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
-        Some(other) => Err(ApiError::new(400, format!("Invalid value for enable: {other:?}"))),
-    }
+    let text = request.param("enable").ok_or_else(|| bad_request("Missing value for enable"))?;
+    parse_bool(&text).ok_or_else(|| bad_request(format!("Invalid value for enable: {text:?}")))
 }
 
 /// Adds or removes a maintenance check. Enabling it again keeps the first reason.
-fn set_maintenance(
-    request: &Request,
-    host: &Host,
-    state: &State,
-    service: &str,
-    ops: &mut Ops,
-) -> Result<(), ApiError> {
+fn set_maintenance(request: &Request, host: &Host, state: &State, service: &str, ops: &mut Ops) -> WriteResult {
     let (subject, id) = match service {
         "" => ("node", NODE_MAINTENANCE.into()),
         id => ("service", format!("{SERVICE_MAINTENANCE}{id}")),
@@ -225,32 +188,28 @@ fn set_maintenance(
             let default_reason = format!(
                 "Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
             );
-            let reason = request.param("reason").filter(|reason| !reason.is_empty());
+            let reason = request.non_empty_param("reason");
             let name = if service.is_empty() { "Node Maintenance Mode" } else { "Service Maintenance Mode" };
-            let check_json =
-                json!({"Name": name, "Notes": reason.unwrap_or(default_reason.into()), "Type": "maintenance"});
-            let body = schema::normalize(schema::CHECK, check_json.as_object().expect("the value is an object"))
-                .map_err(decode_error)?;
+            let fields = json!({"Name": name, "Notes": reason.unwrap_or(default_reason.into()), "Type": "maintenance"});
+            let body = schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
             host.register(ops);
             ops.push(&Op::Check(Verb::Set, &host.name, Check { body: &body, ..check }));
         }
         (false, Some(_)) => ops.push(&Op::Check(Verb::Delete, &host.name, check)),
         _ => {}
     }
-    Ok(())
+    Ok(WritePlan::Commit(respond_empty))
 }
 
 pub fn maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     request.required_name("Missing service ID")?;
     parse_enable(request)?;
     let host = context.agent_host(request, state)?;
-    set_maintenance(request, &host, state, find(request, &host, state)?.id, ops)?;
-    Ok(WritePlan::Commit(respond_empty))
+    set_maintenance(request, &host, state, find(request, &host, state)?.id, ops)
 }
 
 pub fn node_maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    set_maintenance(request, &context.agent_host(request, state)?, state, "", ops)?;
-    Ok(WritePlan::Commit(respond_empty))
+    set_maintenance(request, &context.agent_host(request, state)?, state, "", ops)
 }
 
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
@@ -267,14 +226,13 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
 /// Returns one service. With `?hash`, blocks until the service's content hash differs.
 pub fn read_service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent_host(request, state)?;
-    let id = String::from_utf8_lossy(request.key());
-    let Some(service) = state.service(&host.name, &id) else {
-        return Err(ApiError::new(404, format!("unknown service ID: {id}")));
-    };
+    let id = request.key_text();
+    let not_found = || ApiError::new(404, format!("unknown service ID: {id}"));
+    let service = state.service(&host.name, &id).ok_or_else(not_found)?;
     context.require(Resource::Service, Access::ToRead, service.name)?;
-    let mut unhashed = Vec::new();
-    put_agent_service(&mut unhashed, context, &service, "");
-    let hash = format!("{:x}", hash128(&unhashed) as u64);
+    let mut json = Vec::new();
+    put_agent_service(&mut json, context, &service, "");
+    let hash = format!("{:x}", hash128(&json) as u64);
     if request.param("hash").is_some_and(|client_hash| client_hash == hash) && !request.is_wait_over {
         let mut notifications = Vec::new();
         Notification::Node(&key(&[&host.name])).write(&mut notifications);

@@ -4,16 +4,10 @@ use std::path::Path;
 
 use quorate_base::Nanos;
 use quorate_observe::SharedHistogram;
-use quorate_realms::catalog::State;
 use quorate_wire::date;
 use serde_json::{Value, json};
 
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::json::put_value;
-use crate::progress::{Progress, ReadResult, ready};
-use crate::reply::Reply;
-use crate::request::Request;
+use crate::prelude::*;
 
 /// Reads a system file. Returns an empty string on failure.
 fn read_file(context: &Context<'_>, path: &str) -> String {
@@ -34,7 +28,7 @@ fn find_size_bytes(text: &str, name: &str) -> u64 {
 pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let memory = read_file(context, "/proc/meminfo");
     let [total, available, free] = ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&memory, name));
-    let used = total.saturating_sub(available);
+    let used_bytes = total.saturating_sub(available);
     let processors: Vec<Value> = read_file(context, "/proc/cpuinfo")
         .split("\n\n")
         .enumerate()
@@ -49,11 +43,11 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
         .collect();
     let (os_release, uptime) = (read_file(context, "/etc/os-release"), read_file(context, "/proc/uptime"));
     let uptime = uptime.split('.').next().and_then(|uptime| uptime.parse().ok()).unwrap_or(0u64);
-    let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
+    let now_ms = context.wall_ms();
     let info = json!({
         "Memory": {
-            "total": total, "available": available, "free": free, "used": used,
-            "usedPercent": if total > 0 { used as f64 * 100.0 / total as f64 } else { 0.0 },
+            "total": total, "available": available, "free": free, "used": used_bytes,
+            "usedPercent": if total > 0 { used_bytes as f64 * 100.0 / total as f64 } else { 0.0 },
             "buffers": find_size_bytes(&memory, "Buffers"), "cached": find_size_bytes(&memory, "Cached"),
             "swapTotal": find_size_bytes(&memory, "SwapTotal"), "swapFree": find_size_bytes(&memory, "SwapFree"),
         },
@@ -78,7 +72,8 @@ fn gauge(name: &str, value: u64) -> Value {
 
 /// Summarizes a histogram in milliseconds, Consul's unit for timings.
 fn sample(name: &str, histogram: &SharedHistogram) -> Value {
-    let (histogram, to_ms) = (histogram.read(), |nanos: f64| nanos / 1e6);
+    let histogram = histogram.read();
+    let to_ms = |nanos: f64| nanos / 1e6;
     json!({
         "Name": format!("consul.{name}"), "Count": histogram.len(), "Sum": to_ms(histogram.mean() * histogram.len() as f64),
         "Rate": 0.0, "Min": to_ms(histogram.min() as f64), "Max": to_ms(histogram.max() as f64), "Mean": to_ms(histogram.mean()),
@@ -111,7 +106,7 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
         gauge("raft.applied_index", state.index()),
         gauge("raft.last_index", state.index()),
         gauge("runtime.alloc_bytes", find_size_bytes(&status, "VmRSS")),
-        gauge("server.isLeader", (cluster_view.leader == Some(cluster_view.node_id)).into()),
+        gauge("server.isLeader", cluster_view.is_leader().into()),
         gauge("session_ttl.active", sessions),
         gauge("state.kv_entries", keys),
         gauge("state.nodes", nodes),
@@ -121,7 +116,7 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
     let samples = metrics.map(|metrics| {
         [sample("raft.commitTime", &metrics.disk_latency), sample("raft.fsm.apply", &metrics.apply_latency)].to_vec()
     });
-    let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
+    let now_ms = context.wall_ms();
     let interval = INTERVAL.0 / 1_000_000;
     let timestamp = date::format(now_ms / interval * interval)[..19].replace('T', " ");
     let report = json!({

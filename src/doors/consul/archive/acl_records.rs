@@ -68,11 +68,11 @@ pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
 pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> Option<()> {
     let object = value.to_json();
     let fields = object.as_object()?;
-    let id_field = if kind == AclKind::Token { "AccessorID" } else { "ID" };
-    let id = if kind == AclKind::AuthMethod {
-        auth_methods::method_id(string_field(&object, "Name"))
-    } else {
-        parse_uuid(string_field(&object, id_field))?
+    let text = |name| string_field(&object, name);
+    let id = match kind {
+        AclKind::AuthMethod => auth_methods::method_id(text("Name")),
+        AclKind::Token => parse_uuid(text("AccessorID"))?,
+        _ => parse_uuid(text("ID"))?,
     };
     let links = |name: &str| -> Vec<u8> {
         let items = object[name].as_array().into_iter().flatten();
@@ -80,30 +80,22 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
     };
     let (policies, roles) = (links("Policies"), links("Roles"));
     let (schema, name, rules) = match kind {
-        AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
-            (schema::POLICY, string_field(&object, "Name"), Ok(Vec::new()))
-        }
-        AclKind::Policy => (schema::POLICY, string_field(&object, "Name"), compile(string_field(&object, "Rules"))),
-        AclKind::Role => (schema::ROLE, string_field(&object, "Name"), identity_rules(fields, "role", datacenter)),
-        AclKind::Token => {
-            (schema::TOKEN, string_field(&object, "SecretID"), identity_rules(fields, "token", datacenter))
-        }
-        AclKind::AuthMethod => (schema::AUTH_METHOD, string_field(&object, "Name"), Ok(Vec::new())),
-        AclKind::BindingRule => (schema::BINDING_RULE, string_field(&object, "ID"), Ok(Vec::new())),
+        AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => (schema::POLICY, text("Name"), Ok(Vec::new())),
+        AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"))),
+        AclKind::Role => (schema::ROLE, text("Name"), identity_rules(fields, "role", datacenter)),
+        AclKind::Token => (schema::TOKEN, text("SecretID"), identity_rules(fields, "token", datacenter)),
+        AclKind::AuthMethod => (schema::AUTH_METHOD, text("Name"), Ok(Vec::new())),
+        AclKind::BindingRule => (schema::BINDING_RULE, text("ID"), Ok(Vec::new())),
     };
     let body = match kind {
         AclKind::AuthMethod | AclKind::BindingRule => schema::normalize(schema, fields),
         _ => hashed_body(schema, &object, &[&policies, &roles]),
     };
-    let (rules, body) = (rules.ok()?, body.ok()?);
+    let (rules, body) = (&rules.ok()?, &body.ok()?);
     let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
     ops.push(&Op::SetIndexes(number_field(&object, "CreateIndex"), number_field(&object, "ModifyIndex")));
-    ops.push(&Op::Grant(
-        Verb::Cas,
-        kind,
-        id,
-        Grant { name, rules: &rules, policies: &policies, roles: &roles, expires_ms, body: &body, ..Grant::default() },
-    ));
+    let grant = Grant { name, rules, policies: &policies, roles: &roles, expires_ms, body, ..Grant::default() };
+    ops.push(&Op::Grant(Verb::Cas, kind, id, grant));
     Some(())
 }
 

@@ -6,7 +6,7 @@ use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{AutopilotConfig, Entry};
 use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE};
 use quorate_wire::msgpack::Value;
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 
 use super::acl_records;
 use super::format::{
@@ -28,7 +28,7 @@ pub struct Importer {
     /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
     servers: Vec<String>,
     /// Whether this cluster's servers are already in the catalog. If so, their records take precedence over the snapshot's.
-    servers_registered: bool,
+    has_registered_servers: bool,
     /// Whether to restore sessions and their locks.
     with_sessions: bool,
     /// The highest index in the snapshot.
@@ -38,12 +38,12 @@ pub struct Importer {
 }
 
 impl Importer {
-    pub fn new(datacenter: &str, servers: Vec<String>, servers_registered: bool, with_sessions: bool) -> Importer {
+    pub fn new(datacenter: &str, servers: Vec<String>, has_registered_servers: bool, with_sessions: bool) -> Importer {
         Importer {
             ops: Ops::without_header(),
             datacenter: datacenter.into(),
             servers,
-            servers_registered,
+            has_registered_servers,
             with_sessions,
             last_index: 1,
             imported: BTreeMap::new(),
@@ -84,15 +84,13 @@ impl Importer {
             35..=40 => "peers",
             _ => "others",
         };
-        let is_imported = match kind {
-            KEY => self.import_key(value),
-            17 | 19 | 23 | 25 | 27 => {
+        let is_imported = match acl_records::acl_kind(kind) {
+            Some(acl_kind) => {
                 self.observe_index(value.get("ModifyIndex").as_u64());
-                acl_records::acl_kind(kind)
-                    .and_then(|kind| acl_records::import(kind, value, &self.datacenter, &mut self.ops))
-                    .is_some()
+                acl_records::import(acl_kind, value, &self.datacenter, &mut self.ops).is_some()
             }
-            _ => self.import_object(kind, value.to_json()),
+            None if kind == KEY => self.import_key(value),
+            None => self.import_object(kind, value.to_json()),
         };
         let counts = if is_imported { &mut self.imported } else { &mut self.skipped };
         *counts.entry(name).or_default() += 1;
@@ -120,23 +118,19 @@ impl Importer {
         true
     }
 
-    fn import_object(&mut self, kind: u8, mut value: Json) -> bool {
+    fn import_object(&mut self, kind: u8, value: Json) -> bool {
         match kind {
             REGISTRATION => self.import_registration(value),
             SESSION => {
                 let id = parse_uuid(string_field(&value, "ID")).filter(|_| self.with_sessions);
                 let (Some(id), Some(object)) = (id, value.as_object()) else { return false };
                 self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
-                let ops = &mut self.ops;
-                with_session(object, string_field(&value, "Node"), |session| ops.push(&Op::CreateSession(id, session)))
-                    .is_ok()
+                let node = string_field(&value, "Node");
+                with_session(object, node, |session| self.ops.push(&Op::CreateSession(id, session))).is_ok()
             }
             COORDINATES => {
-                let items = value.as_array_mut().map(std::mem::take).unwrap_or_default();
-                items
-                    .iter()
-                    .filter_map(Json::as_object)
-                    .all(|coordinate| put_coordinate(coordinate, &mut self.ops).is_ok())
+                let mut coordinates = value.as_array().into_iter().flatten().filter_map(Json::as_object);
+                coordinates.all(|coordinate| put_coordinate(coordinate, &mut self.ops).is_ok())
             }
             QUERY => {
                 let Some(id) = parse_uuid(string_field(&value, "ID")) else { return false };
@@ -148,8 +142,8 @@ impl Importer {
             }
             AUTOPILOT => {
                 let body = value.as_object().and_then(|items| schema::normalize(schema::AUTOPILOT, items).ok());
-                let setting = body.as_ref().map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
-                setting.map(|setting| self.ops.push(&Op::Autopilot(Verb::Set, setting))).is_some()
+                let config = body.as_ref().map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
+                config.map(|config| self.ops.push(&Op::Autopilot(Verb::Set, config))).is_some()
             }
             _ => false,
         }
@@ -158,23 +152,16 @@ impl Importer {
     /// Converts the registration of a node, a service or a check. A node precedes its services and checks.
     fn import_registration(&mut self, mut value: Json) -> bool {
         let is_server = self.servers.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
-        let has_object = |name: &str| value[name].is_object();
-        let part = if has_object("Service") {
-            "Service"
-        } else if has_object("Check") {
-            "Check"
-        } else {
-            ""
-        };
+        let part = ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
         let record = if part.is_empty() { &value } else { &value[part] };
         let (create, modify) = (number_field(record, "CreateIndex"), number_field(record, "ModifyIndex"));
         let is_server_record = match part {
             "Service" => string_field(record, "ID") == SERVER_SERVICE,
-            "Check" => is_server && self.servers_registered && string_field(record, "CheckID") == SERF_CHECK_ID,
-            _ => is_server && self.servers_registered,
+            "Check" => is_server && self.has_registered_servers && string_field(record, "CheckID") == SERF_CHECK_ID,
+            _ => is_server && self.has_registered_servers,
         };
         if is_server_record {
-            if part == "Service" && !(is_server && self.servers_registered) {
+            if part == "Service" && !(is_server && self.has_registered_servers) {
                 self.set_indexes(create, modify);
                 self.release_node_name(value);
             }
@@ -192,19 +179,13 @@ impl Importer {
             object.remove("ID"); // The server has a different id in this cluster.
         }
         self.set_indexes(create, modify);
-        put_registration(std::mem::take::<Map<_, _>>(object), &self.datacenter, Registrant::default(), &mut self.ops)
-            .is_ok()
+        put_registration(std::mem::take(object), &self.datacenter, Registrant::default(), &mut self.ops).is_ok()
     }
 
     /// Clears the id of a former server's node, so that a new server with the same name can take it over.
-    fn release_node_name(&mut self, mut value: Json) {
-        let Some(object) = value.as_object_mut() else { return };
+    fn release_node_name(&mut self, value: Json) {
+        let Json::Object(mut object) = value else { return };
         object.retain(|name, _| !["ID", "Service", "SkipNodeUpdate"].contains(&&**name));
-        let _ = put_registration(
-            std::mem::take::<Map<_, _>>(object),
-            &self.datacenter,
-            Registrant::default(),
-            &mut self.ops,
-        );
+        let _ = put_registration(object, &self.datacenter, Registrant::default(), &mut self.ops);
     }
 }

@@ -10,7 +10,7 @@ use ring::digest::{Context, SHA256};
 
 use super::import::Importer;
 
-/// The number of compressed bytes decoded at a time. It is small because the data can expand a thousandfold.
+/// The number of compressed bytes decoded at a time. The step is small because the data can expand a thousandfold.
 const DECOMPRESS_CHUNK_BYTES: usize = 4 << 10;
 const RECORD_MAX: usize = 16 << 20;
 /// The maximum size of files other than `state.bin`.
@@ -60,10 +60,7 @@ pub struct ArchiveReader {
 impl ArchiveReader {
     /// The memory used by data that has been decompressed but not yet imported.
     pub fn memory_bytes(&self) -> usize {
-        self.decoder.get_ref().capacity()
-            + self.buffer.capacity()
-            + self.expected_checksums.capacity()
-            + self.record.capacity()
+        [self.decoder.get_ref(), &self.buffer, &self.expected_checksums, &self.record].map(Vec::capacity).iter().sum()
     }
 
     pub fn new(importer: Importer) -> ArchiveReader {
@@ -120,7 +117,7 @@ impl ArchiveReader {
                         "SHA256SUMS" => self.expected_checksums.extend_from_slice(part),
                         _ => {}
                     }
-                    if self.record.len() >= self.retry_len || self.is_file_complete() {
+                    if self.record.len() >= self.retry_len || *remaining == 0 {
                         self.parse_records()?;
                     }
                 }
@@ -155,10 +152,6 @@ impl ArchiveReader {
         Ok(())
     }
 
-    fn is_file_complete(&self) -> bool {
-        matches!(self.file, Some((_, 0, _)))
-    }
-
     fn parse_records(&mut self) -> Result<(), ArchiveError> {
         let record = std::mem::take(&mut self.record);
         let mut rest = &record[..];
@@ -167,8 +160,7 @@ impl ArchiveReader {
             // The first value is the header with the last index. It has no type byte.
             let kind = if self.has_header { next.split_off_first().copied() } else { Some(u8::MAX) };
             let Some(kind) = kind else { break };
-            let value = Value::take(&mut next).map_err(ArchiveError::Record)?;
-            let Some(value) = value else { break };
+            let Some(value) = Value::take(&mut next).map_err(ArchiveError::Record)? else { break };
             match std::mem::replace(&mut self.has_header, true) {
                 true => self.importer.import_record(kind, &value),
                 false => self.importer.observe_index(value.get("LastIndex").as_u64()),

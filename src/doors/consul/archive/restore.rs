@@ -9,7 +9,6 @@ use super::import::Importer;
 use super::read::ArchiveReader;
 use crate::context::Context;
 use crate::error::{ApiError, server_error};
-use crate::host::default_node_name;
 use crate::request::Request;
 
 /// The target size of the operations staged by one command.
@@ -33,9 +32,11 @@ pub struct Restore {
     /// The remaining bytes of the body. `None` if it is chunked.
     remaining: Option<u64>,
     pub wants_close: bool,
+    /// Whether the whole body has been read.
     pub is_complete: bool,
     pub id: u64,
     pub slice_count: u64,
+    /// Whether the command in flight is the final one, which replaces the catalog.
     pub is_last: bool,
     pub consumed_bytes: usize,
     pub received_bytes: usize,
@@ -53,13 +54,9 @@ pub enum RestoreStep {
 
 impl Restore {
     pub fn new(request: Box<Request>, upload: UploadHead, context: &Context<'_>, state: &State, id: Id) -> Restore {
-        let name = |node| {
-            let registered = context.member_node(node, state);
-            registered.map_or(default_node_name(node), |node| node.name.into())
-        };
-        let servers = context.cluster_view.members.iter().map(|member| name(member.node)).collect();
-        let importer = Importer::new(context.datacenter(), servers, true, true);
-        let reader = ArchiveReader::new(importer);
+        let servers =
+            context.cluster_view.members.iter().map(|member| context.member_name(member.node, state)).collect();
+        let reader = ArchiveReader::new(Importer::new(context.datacenter(), servers, true, true));
         let id = u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"));
         Restore {
             request,

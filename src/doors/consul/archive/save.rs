@@ -3,10 +3,9 @@
 
 use std::ops::Bound;
 
+use quorate_realms::catalog::format_uuid;
 use quorate_realms::catalog::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
 use quorate_realms::catalog::tables::TableId;
-use quorate_realms::catalog::topics::Topic;
-use quorate_realms::catalog::{State, format_uuid};
 use quorate_wire::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
 use quorate_wire::tar;
 use ring::digest::{SHA256, digest};
@@ -14,13 +13,10 @@ use serde_json::{Value, json};
 
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
-use crate::context::Context;
 use crate::cursor::ArchiveCursor;
 use crate::host::{display_address, member_uuid};
-use crate::progress::ReadResult;
-use crate::records::{parse_fields, put_check, put_node, put_service, put_session, put_stored_query};
-use crate::reply::Reply;
-use crate::request::Request;
+use crate::prelude::*;
+use crate::records::{parse_fields, put_check, put_node, put_query, put_service, put_session};
 use crate::schema::parse_duration;
 
 /// Limits on the work done in one turn.
@@ -131,8 +127,8 @@ impl ArchiveCursor {
             self.table += 1;
             self.next_key = Vec::new();
         }
-        if let Some(setting) = state.autopilot_config() {
-            let mut config = parse_fields(setting.body);
+        if let Some(autopilot) = state.autopilot_config() {
+            let mut config = parse_fields(autopilot.body);
             for name in ["LastContactThreshold", "ServerStabilizationTime"] {
                 config.insert(name.into(), parse_duration(&config[name]).unwrap_or_default().0.into());
             }
@@ -174,9 +170,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     };
     let (kind, value) = match table {
         TableId::Keys => return put_key(out, key, &Entry::open(record).unwrap_or_default()),
-        TableId::Grants => {
-            return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default());
-        }
+        TableId::Grants => return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default()),
         TableId::Nodes => (REGISTRATION, registration(&Node::open(record).unwrap_or_default())),
         TableId::Services => {
             let mut fields = registration(&node());
@@ -185,7 +179,8 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
             (REGISTRATION, fields)
         }
         TableId::Checks => {
-            let (mut fields, node) = (registration(&node()), node());
+            let node = node();
+            let mut fields = registration(&node);
             let check = Check::open(record).unwrap_or_default();
             let service = state.service(node.name, check.service).unwrap_or_default();
             fields["Check"] = to_json(|out| put_check(out, node.name, &check, &service));
@@ -212,7 +207,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
         _ => {
             let id = key.try_into().unwrap_or(&[0; 16]);
             let query = Query::open(record).unwrap_or_default();
-            (QUERY, to_json(|out| put_stored_query(out, id, &query)))
+            (QUERY, to_json(|out| put_query(out, id, &query)))
         }
     };
     out.push(kind);
@@ -223,11 +218,8 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
 fn put_key(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     out.push(KEY);
     put_map_header(out, 7);
-    for (name, bytes) in [
-        (&b"Key"[..], key),
-        (b"Value", entry.value),
-        (b"Session", entry.session.as_ref().map(format_uuid).unwrap_or_default().as_bytes()),
-    ] {
+    let session = entry.session.as_ref().map(format_uuid).unwrap_or_default();
+    for (name, bytes) in [(&b"Key"[..], key), (b"Value", entry.value), (b"Session", session.as_bytes())] {
         put_raw(out, name);
         match bytes {
             [] => out.push(0xc0), // MessagePack's nil.

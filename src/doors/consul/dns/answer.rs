@@ -1,5 +1,5 @@
-//! Chooses the records of a response. This follows Consul even where it departs from the DNS standards: for example, a TXT query
-//! for a service returns addresses.
+//! Chooses the records of a response. The choice follows Consul even where Consul departs from the DNS standards. For
+//! example, a TXT query for a service returns addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -72,8 +72,8 @@ pub fn with_cname_target(question: &Question, alias: &Alias, upstream: &[u8], co
         let owner = record.owner().to_string();
         let owner = Owner::Name(&owner);
         response.add(|response| match record.data() {
-            AllRecordData::A(a) => put_address(response, Answer, owner, alias.ttl, a.addr().into()),
-            AllRecordData::Aaaa(a) => put_address(response, Answer, owner, alias.ttl, a.addr().into()),
+            AllRecordData::A(a) => response.put_address(Answer, owner, alias.ttl, a.addr().into()),
+            AllRecordData::Aaaa(a) => response.put_address(Answer, owner, alias.ttl, a.addr().into()),
             AllRecordData::Cname(cname) => {
                 let write_data = |out: &mut Vec<u8>| put_name(out, &cname.cname().to_string());
                 response.put(Answer, owner, Rtype::CNAME, alias.ttl, write_data).map(drop)
@@ -96,14 +96,14 @@ fn put_records(
     match (&question.lookup, result) {
         (Lookup::Address(ip), _) => {
             let section = if matches_family(*ip, rtype) || rtype == Rtype::ANY { Answer } else { Additional };
-            response.add(|response| put_address(response, section, Owner::Question, *node_ttl, *ip));
+            response.add(|response| response.put_address(section, Owner::Question, *node_ttl, *ip));
         }
         (_, LookupResult::Instances { instances, ttl }) if !instances.is_empty() => {
             if rtype == Rtype::SRV {
-                let mut seen = BTreeSet::new();
+                let mut added_records = BTreeSet::new();
                 for instance in instances {
                     let Instance { host, address, port, .. } = instance;
-                    if seen.insert((&host.node, address, port)) && !put_srv(response, instance, *ttl, config) {
+                    if added_records.insert((&host.node, address, port)) && !put_srv(response, instance, *ttl, config) {
                         break;
                     }
                 }
@@ -123,12 +123,9 @@ fn put_records(
             }
             put_node(response, rtype, host, *node_ttl);
         }
-        (_, LookupResult::ReverseNode(_) | LookupResult::ReverseService(_)) => {
-            let target = match result {
-                LookupResult::ReverseNode(node) => format!("{node}.node.{datacenter}.{domain}"),
-                LookupResult::ReverseService(service) => format!("{service}.service.{datacenter}.{domain}"),
-                _ => unreachable!("the outer match allows only these results"),
-            };
+        (_, LookupResult::ReverseNode(name) | LookupResult::ReverseService(name)) => {
+            let kind = if matches!(result, LookupResult::ReverseNode(_)) { "node" } else { "service" };
+            let target = format!("{name}.{kind}.{datacenter}.{domain}");
             response.add(|response| {
                 response.put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, &target)).map(drop)
             });
@@ -146,7 +143,7 @@ fn put_records(
                 response.add(|response| {
                     response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| put_name(out, &server))?;
                     match host.address.parse() {
-                        Ok(ip) => put_address(response, Additional, Owner::Name(&server), *node_ttl, ip),
+                        Ok(ip) => response.put_address(Additional, Owner::Name(&server), *node_ttl, ip),
                         Err(_) => Some(()),
                     }
                 });
@@ -175,39 +172,16 @@ fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config
     });
 }
 
-fn put_address(
-    response: &mut ResponseBuilder<'_>,
-    section: Section,
-    owner: Owner<'_>,
-    ttl: u32,
-    ip: IpAddr,
-) -> Option<()> {
-    let write_data = |out: &mut Vec<u8>| {
-        match ip {
-            IpAddr::V4(ip) => out.extend_from_slice(&ip.octets()),
-            IpAddr::V6(ip) => out.extend_from_slice(&ip.octets()),
-        }
-        Some(())
-    };
-    let rtype = if ip.is_ipv4() { Rtype::A } else { Rtype::AAAA };
-    response.put(section, owner, rtype, ttl, write_data).map(drop)
-}
-
 fn put_alias(response: &mut ResponseBuilder<'_>, alias: &Alias) {
-    response.add(|response| {
-        let write_data = |out: &mut Vec<u8>| {
-            out.extend_from_slice(alias.name.as_slice());
-            Some(())
-        };
-        response.put(Answer, Owner::Question, Rtype::CNAME, alias.ttl, write_data).map(drop)
-    });
+    response.add(|response| response.put_raw(Answer, Owner::Question, Rtype::CNAME, alias.ttl, alias.name.as_slice()));
 }
 
 /// Adds the distinct addresses of the instances.
 fn put_addresses(response: &mut ResponseBuilder<'_>, rtype: Rtype, instances: &[&Instance], ttl: u32) {
-    let mut seen = BTreeSet::new();
+    let mut added_records = BTreeSet::new();
     for ip in instances.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
-        if seen.insert(ip) && !response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip)) {
+        if added_records.insert(ip) && !response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip))
+        {
             return;
         }
     }
@@ -220,9 +194,7 @@ fn put_srv(response: &mut ResponseBuilder<'_>, instance: &Instance, ttl: u32, co
     let has_own_address = !address.is_empty();
     let target = match ip {
         Some(IpAddr::V4(ip)) if has_own_address => format!("{:08x}.addr.{datacenter}.{domain}", ip.to_bits()),
-        Some(IpAddr::V6(ip)) if has_own_address => {
-            format!("{:032x}.addr.{datacenter}.{domain}", ip.to_bits())
-        }
+        Some(IpAddr::V6(ip)) if has_own_address => format!("{:032x}.addr.{datacenter}.{domain}", ip.to_bits()),
         Some(_) => format!("{}.node.{datacenter}.{domain}", host.node),
         None => instance.effective_address().into(),
     };
@@ -235,23 +207,23 @@ fn put_srv(response: &mut ResponseBuilder<'_>, instance: &Instance, ttl: u32, co
         // The target name follows the priority, weight and port, which take two bytes each.
         let target = Owner::Offset(offset + 6);
         let Some(ip) = ip else { return Some(()) };
-        put_address(response, Additional, target, ttl, *ip)?;
-        if has_own_address { Some(()) } else { put_txt_records(response, Additional, target, host, ttl) }
+        response.put_address(Additional, target, ttl, *ip)?;
+        if has_own_address { Some(()) } else { put_metadata(response, Additional, target, host, ttl) }
     })
 }
 
 fn put_node(response: &mut ResponseBuilder<'_>, rtype: Rtype, host: &Host, ttl: u32) {
     if let Some(ip) = host.address.parse().ok().filter(|ip| matches_family(*ip, rtype) || rtype == Rtype::ANY) {
-        response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip));
+        response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip));
     }
     let section = if matches!(rtype, Rtype::ANY | Rtype::TXT) { Answer } else { Additional };
     if wants_addresses(rtype) || rtype == Rtype::TXT {
-        response.add(|response| put_txt_records(response, section, Owner::Question, host, ttl));
+        response.add(|response| put_metadata(response, section, Owner::Question, host, ttl));
     }
 }
 
 /// Adds a node's metadata as `key=value` TXT records. Keys that start with `rfc1035-` yield only the value.
-fn put_txt_records(
+fn put_metadata(
     response: &mut ResponseBuilder<'_>,
     section: Section,
     owner: Owner<'_>,

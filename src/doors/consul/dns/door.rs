@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
-use quorate_base::{ConnId, Identity, Index, Nanos, Rng};
+use quorate_base::{ConnId, Identity, Nanos, Rng};
 use quorate_door::{
     Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode, Usage,
 };
 use quorate_realms::catalog::{QUERY_STATE, State};
-use quorate_state::RealmId;
 
 use super::answer::{build_response, cname_target, truncated_response, wants_addresses, with_cname_target};
 use super::names;
@@ -21,6 +20,7 @@ use super::remote::{self, RemoteResolver};
 use super::resolver::Resolver;
 use super::session::{LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
+use crate::ops::read_catalog;
 
 /// The maximum number of datagrams waiting for the catalog. Further ones are dropped, and their clients retry.
 const PENDING_MAX: usize = 4096;
@@ -41,13 +41,8 @@ pub struct Dns {
     rate_limiter: RateLimiter,
 }
 
-impl Question {
-    pub fn needs_catalog(&self) -> bool {
-        !matches!(
-            self.lookup,
-            Lookup::Remote(..) | Lookup::Address(_) | Lookup::NonExistent | Lookup::External | Lookup::Rejected(_)
-        )
-    }
+fn send_datagram(cx: &mut Cx<'_>, to: Endpoints, response: &[u8]) {
+    cx.send_datagram(LISTENER, to, |out| out.extend_from_slice(response));
 }
 
 impl Dns {
@@ -90,7 +85,7 @@ impl Dns {
         }
         let config = &self.config;
         let calls = match (&question.lookup, &result, state) {
-            (Lookup::Remote(destination, lookup), ..) => remote::lookup_calls(destination, lookup, config),
+            (Lookup::Remote(datacenter, lookup), ..) => remote::lookup_calls(datacenter, lookup, config),
             (Lookup::PreparedQuery(name), LookupResult::Instances { instances, .. }, Some(state))
                 if instances.is_empty() =>
             {
@@ -100,7 +95,8 @@ impl Dns {
         };
         match calls {
             Some(calls) if self.remote.has_capacity(&destination) => {
-                self.remote.start(calls, question, destination, config, cx.now);
+                let handle = config.datacenters.start(calls, "", destination.address(), cx.now);
+                self.remote.push(handle, question, destination, cx.now);
                 return None;
             }
             Some(_) => question.fail(),
@@ -112,7 +108,7 @@ impl Dns {
         let is_external =
             matches!((&question.lookup, &result), (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound));
         let alias = cname_target(&question, &result, config).filter(|alias| {
-            // Never forward a name in our own domain: the recursor could send the query back here.
+            // Never forward a name in this server's own domain: the recursor could send the query back here.
             wants_addresses(question.rtype) && names::parse(&alias.name, question.rtype, config) == Lookup::External
         });
         if !is_external && alias.is_none() {
@@ -139,8 +135,7 @@ impl Dns {
     fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
         if !self.is_reading && self.state.is_none() && !self.pending.is_empty() {
             self.is_reading = true;
-            sessions
-                .with_door_context(|cx| cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_STATE)));
+            sessions.with_door_context(|cx| read_catalog(cx, Consistency::Local, 0, QUERY_STATE));
         }
     }
 
@@ -153,7 +148,7 @@ impl Dns {
             sessions.with_door_context(|cx| {
                 if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), Some(&state)) {
                     length = response.len();
-                    cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&response));
+                    send_datagram(cx, from, &response);
                 }
             });
             if !sessions.has_budget(length) {
@@ -166,16 +161,14 @@ impl Dns {
     fn on_datagram(&mut self, cx: &mut Cx<'_>, from: Endpoints, bytes: &[u8]) {
         let question = match Question::parse(bytes, true, &self.config) {
             Ok(question) => question,
-            Err(InvalidQuery::Respond(rejection)) => {
-                return cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&rejection));
-            }
+            Err(InvalidQuery::Respond(rejection)) => return send_datagram(cx, from, &rejection),
             Err(InvalidQuery::Ignore) => return,
         };
         if self.config.rate_limit > 0 && !self.rate_limiter.allow(cx.now, from.remote.ip(), self.config.rate_limit) {
-            cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&truncated_response(&question)));
+            send_datagram(cx, from, &truncated_response(&question));
         } else if !question.needs_catalog() {
             if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), None) {
-                cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&response));
+                send_datagram(cx, from, &response);
             }
         } else if self.pending.len() < PENDING_MAX {
             self.pending.push_back((from, question));
@@ -184,24 +177,32 @@ impl Dns {
 
     fn send(destination: Destination, response: &[u8], sessions: &mut impl SessionAccess<Session>) {
         match destination {
-            Destination::Datagram(destination) => {
-                sessions.with_door_context(|cx| {
-                    cx.send_datagram(LISTENER, destination, |out| out.extend_from_slice(response))
-                });
-            }
+            Destination::Datagram(to) => sessions.with_door_context(|cx| send_datagram(cx, to, response)),
             Destination::Connection(conn, _) => {
-                sessions.with_session(conn, |session, cx| session.respond(cx, response));
+                _ = sessions.with_session(conn, |session, cx| session.respond(cx, response))
             }
+        }
+    }
+
+    /// Resolves a query that arrived over TCP, and responds unless the query was forwarded.
+    fn serve_session(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        question: Question,
+        state: Option<&Arc<State>>,
+    ) {
+        let destination = Destination::Connection(cx.conn, session.remote_ip);
+        if let Some(response) = self.resolve(cx, question, destination, state) {
+            session.respond(cx, &response);
         }
     }
 
     /// Tries the next recursor after an error or a timeout.
     fn forward_to_next(&mut self, pending: Box<PendingQuery>, sessions: &mut impl SessionAccess<Session>) {
-        let mut failed = None;
-        sessions.with_door_context(|cx| {
-            failed = self.recursors.forward(cx, &self.config.recursors, pending).err();
-        });
-        if let Some(pending) = failed {
+        let mut result = Ok(());
+        sessions.with_door_context(|cx| result = self.recursors.forward(cx, &self.config.recursors, pending));
+        if let Err(pending) = result {
             Dns::send(pending.destination, &self.failure_response(pending), sessions);
         }
     }
@@ -236,12 +237,10 @@ impl Door for Dns {
                 Ok(question) => {
                     session.is_busy = true;
                     if question.needs_catalog() {
-                        cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_STATE));
+                        read_catalog(cx, Consistency::Local, 0, QUERY_STATE);
                         session.question = Some(question);
-                    } else if let Some(response) =
-                        self.resolve(cx, question, Destination::Connection(cx.conn, session.remote_ip), None)
-                    {
-                        session.respond(cx, &response);
+                    } else {
+                        self.serve_session(session, cx, question, None);
                     }
                 }
                 Err(InvalidQuery::Respond(rejection)) => session.respond(cx, &rejection),
@@ -278,11 +277,7 @@ impl Door for Dns {
         let (Some(question), ReadResult::CatalogView(state)) = (session.question.take(), response) else {
             return cx.close("the catalog cannot be read");
         };
-        if let Some(response) =
-            self.resolve(cx, question, Destination::Connection(cx.conn, session.remote_ip), Some(state))
-        {
-            session.respond(cx, &response);
-        }
+        self.serve_session(session, cx, question, Some(state));
     }
 
     fn on_internal_read(&mut self, _: u64, response: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
@@ -298,26 +293,12 @@ impl Door for Dns {
         session.on_alarm(cx);
     }
 
-    fn on_serving_changed(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
-
     fn memory_usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
         Usage::default() // Negligible: one question of a few hundred bytes.
     }
 
-    fn on_closed(&mut self, _: &mut Session, _: ConnId) {}
-
-    fn on_changes(&mut self, _: Index, _: RealmId, _: &[u8], _: &mut impl SessionAccess<Session>) -> bool {
-        true
-    }
-
-    fn on_expired(&mut self, _: RealmId, _: u64, _: &mut impl SessionAccess<Session>) {}
-
     fn on_snapshot_restored(&mut self, _: &mut impl SessionAccess<Session>) {
-        self.resolver.clear();
-    }
-
-    fn serves(&self, _: RealmId) -> bool {
-        false
+        self.resolver = Resolver::default();
     }
 
     fn deadline(&self) -> Nanos {

@@ -1,5 +1,7 @@
 //! Encodes a response in one pass. Related records are added together or not at all, within the client's size limit.
 
+use std::net::IpAddr;
+
 use domain::base::iana::{Rcode, Rtype};
 
 use super::question::{HEADER_LEN, Question};
@@ -33,6 +35,7 @@ pub struct ResponseBuilder<'a> {
     out: Vec<u8>,
     /// The authority and additional sections.
     later_sections: [Vec<u8>; 2],
+    /// The number of records in each `Section`.
     counts: [u16; 3],
     bytes_max: usize,
     answers_max: usize,
@@ -67,15 +70,8 @@ impl<'a> ResponseBuilder<'a> {
             Some(bytes) => (bytes.into(), usize::MAX),
         };
         let bytes_max = bytes_max - question.edns_record.as_ref().map_or(0, Vec::len);
-        ResponseBuilder {
-            question,
-            out,
-            later_sections: Default::default(),
-            counts: [0; 3],
-            bytes_max,
-            answers_max,
-            is_truncated: false,
-        }
+        let later_sections = Default::default();
+        ResponseBuilder { question, out, later_sections, counts: [0; 3], bytes_max, answers_max, is_truncated: false }
     }
 
     /// Keeps the records from `write` only if all of them fit and have valid names. Returns false if they did not fit.
@@ -124,6 +120,23 @@ impl<'a> ResponseBuilder<'a> {
         out[start - 2..start].copy_from_slice(&length.to_be_bytes());
         self.counts[section as usize] += 1;
         Some(start)
+    }
+
+    /// Appends a record whose data is already encoded.
+    pub fn put_raw(&mut self, section: Section, owner: Owner<'_>, rtype: Rtype, ttl: u32, data: &[u8]) -> Option<()> {
+        let write_data = |out: &mut Vec<u8>| {
+            out.extend_from_slice(data);
+            Some(())
+        };
+        self.put(section, owner, rtype, ttl, write_data).map(drop)
+    }
+
+    /// Appends an A or AAAA record.
+    pub fn put_address(&mut self, section: Section, owner: Owner<'_>, ttl: u32, ip: IpAddr) -> Option<()> {
+        match ip {
+            IpAddr::V4(ip) => self.put_raw(section, owner, Rtype::A, ttl, &ip.octets()),
+            IpAddr::V6(ip) => self.put_raw(section, owner, Rtype::AAAA, ttl, &ip.octets()),
+        }
     }
 
     pub fn set_truncated(&mut self) {

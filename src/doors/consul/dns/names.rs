@@ -18,13 +18,11 @@ pub fn parse(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Lookup {
     if let Some(address) = parse_reverse(labels) {
         return Lookup::Reverse(address);
     }
-    let domain = config.domain.split('.');
-    let Some(labels) = domain.clone().rev().try_fold(labels, |labels, expected| match labels.split_last() {
-        Some((last, rest)) if last.eq_ignore_ascii_case(expected) => Some(rest),
-        _ => None,
-    }) else {
-        return Lookup::External;
-    };
+    let subdomain = config.domain.rsplit('.').try_fold(labels, |labels, expected| {
+        let (last, rest) = labels.split_last()?;
+        last.eq_ignore_ascii_case(expected).then_some(rest)
+    });
+    let Some(labels) = subdomain else { return Lookup::External };
     match rtype {
         Rtype::SOA | Rtype::NS => Lookup::Servers,
         Rtype::AXFR | Rtype::IXFR => Lookup::Rejected(Rcode::NOTIMP),
@@ -87,21 +85,10 @@ fn parse_hex_address(labels: &[String]) -> Option<IpAddr> {
 /// Parses a reverse lookup: `7.0.0.10.in-addr.arpa`, or its equivalent under `ip6.arpa`.
 fn parse_reverse(labels: &[String]) -> Option<IpAddr> {
     let (digits, kind) = labels.split_last_chunk::<2>()?;
+    let reversed = || Vec::from_iter(digits.iter().rev().map(String::as_str));
     match (&*kind[0], &*kind[1], digits.len()) {
-        ("in-addr", "arpa", 4) => digits
-            .iter()
-            .rev()
-            .map(|digit| &**digit)
-            .collect::<Vec<_>>()
-            .join(".")
-            .parse::<Ipv4Addr>()
-            .ok()
-            .map(IpAddr::V4),
-        ("ip6", "arpa", 32) if digits.iter().all(|digit| digit.len() == 1) => {
-            u128::from_str_radix(&digits.iter().rev().map(|digit| &**digit).collect::<String>(), 16)
-                .ok()
-                .map(|bits| Ipv6Addr::from_bits(bits).into())
-        }
+        ("in-addr", "arpa", 4) => reversed().join(".").parse().ok().map(IpAddr::V4),
+        ("ip6", "arpa", 32) if digits.iter().all(|digit| digit.len() == 1) => parse_hex_address(&[reversed().concat()]),
         _ => None,
     }
 }

@@ -7,7 +7,7 @@ use domain::base::{Message, Name, ToName};
 use super::names;
 use super::types::{Config, Lookup};
 
-/// The largest UDP response, regardless of what the client accepts. This limits amplification with forged addresses.
+/// The largest UDP response, regardless of what the client accepts. The limit restricts amplification attacks.
 pub const DATAGRAM_MAX: u16 = 4096;
 
 #[derive(Clone, Debug)]
@@ -57,6 +57,11 @@ impl Question {
 
     pub fn bytes(&self) -> &[u8] {
         self.message.as_slice()
+    }
+
+    pub fn needs_catalog(&self) -> bool {
+        use Lookup::{Address, External, NonExistent, Rejected, Remote};
+        !matches!(self.lookup, Remote(..) | Address(_) | NonExistent | External | Rejected(_))
     }
 
     /// Makes the query fail with SERVFAIL.

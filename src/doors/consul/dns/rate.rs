@@ -16,26 +16,19 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Counts a response. Returns false if the network has already received `limit` in this second.
+    /// Counts a response. Returns false if the network has already received `limit` responses in this second.
     pub fn allow(&mut self, now: Nanos, address: IpAddr, limit: u32) -> bool {
         let second = now.0 / 1_000_000_000;
         if std::mem::replace(&mut self.second, second) != second {
             self.counts.clear();
         }
-        let is_full = self.counts.len() >= NETWORKS_MAX;
-        match self.counts.get_mut(&network(address)) {
-            Some(count) if *count >= limit => false,
-            Some(count) => {
-                *count += 1;
-                true
-            }
-            None => {
-                if !is_full {
-                    self.counts.insert(network(address), 1);
-                }
-                true
-            }
+        let key = network(address);
+        if self.counts.len() >= NETWORKS_MAX && !self.counts.contains_key(&key) {
+            return true;
         }
+        let count = self.counts.entry(key).or_default();
+        *count = count.saturating_add(1);
+        *count <= limit
     }
 }
 

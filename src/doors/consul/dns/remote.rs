@@ -35,12 +35,8 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
         _ => return None,
     };
     let token = config.token.get();
-    let call = config.datacenters.build_call(
-        datacenter,
-        &format!("{line}?{PARAMS}"),
-        &[("X-Consul-Token", &token)],
-        body.as_bytes(),
-    )?;
+    let headers = [("X-Consul-Token", &*token)];
+    let call = config.datacenters.build_call(datacenter, &format!("{line}?{PARAMS}"), &headers, body.as_bytes())?;
     Some(CallPlan { queue: [call].into(), is_read_only: true, timeout: TIMEOUT, validator: Some(|_| true) })
 }
 
@@ -65,15 +61,8 @@ impl RemoteResolver {
         self.pending.len() + same_address_count < PENDING_MAX
     }
 
-    pub fn start(
-        &mut self,
-        calls: CallPlan,
-        question: Question,
-        destination: Destination,
-        config: &Config,
-        now: Nanos,
-    ) {
-        self.pending.push((config.datacenters.start(calls, "", destination.address(), now), question, destination));
+    pub fn push(&mut self, handle: CallHandle, question: Question, destination: Destination, now: Nanos) {
+        self.pending.push((handle, question, destination));
         self.next_poll = now;
     }
 
@@ -96,10 +85,8 @@ impl RemoteResolver {
         if is_failure && matches!(question.lookup, Lookup::Remote(..)) {
             question.fail();
         }
-        Some((
-            destination,
-            respond(&question, &response.map(|response| response.json).unwrap_or_default(), config, serial),
-        ))
+        let json = response.map(|response| response.json).unwrap_or_default();
+        Some((destination, respond(&question, &json, config, serial)))
     }
 }
 

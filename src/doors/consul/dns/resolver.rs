@@ -11,7 +11,7 @@ use quorate_realms::catalog::{SERVER_SERVICE, State};
 use serde_json::Value;
 
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::coordinates::DistanceOrigin;
+use crate::coordinates::Point;
 use crate::health::instance_checks;
 use crate::prepared::PreparedQuery;
 use crate::records::parse_fields;
@@ -21,8 +21,8 @@ const NAMES_MAX: usize = 1000;
 /// A cache above this size is cleared before the next insertion. `NAMES_MAX` alone is not enough, because a query template can
 /// map many names to one large service.
 const BYTES_MAX: usize = 8 << 20;
-/// A result stays cached for this many nanoseconds per record, even if the catalog changes. This bounds the share of time spent
-/// on rebuilding it, however large or volatile the service is.
+/// A result stays cached for this many nanoseconds per record, even if the catalog changes. The delay bounds the share of
+/// time spent on rebuilding results, even for a large service that changes often.
 const CACHE_NANOS_PER_RECORD: u64 = 50_000;
 
 /// The cache of recent lookups.
@@ -61,19 +61,17 @@ impl Resolver {
         now: Nanos,
         rng: &mut Rng,
     ) -> LookupResult<'_> {
-        let prepared = match lookup {
+        let prepared_query = match lookup {
             Lookup::PreparedQuery(name) => PreparedQuery::find(state, name).ok().flatten(),
             _ => None,
         };
         let mut caller = config.caller;
         if let Some(caller) = &mut caller
             && let secret =
-                prepared.as_ref().and_then(PreparedQuery::token).map_or_else(|| config.token.get(), String::from)
+                prepared_query.as_ref().and_then(PreparedQuery::token).map_or_else(|| config.token.get(), String::from)
             && !secret.is_empty()
         {
-            let Some(token) = state.grant_id_by_name(AclKind::Token, &secret) else {
-                return LookupResult::NotFound;
-            };
+            let Some(token) = state.grant_id_by_name(AclKind::Token, &secret) else { return LookupResult::NotFound };
             caller.token = token;
         }
         let Ok(authorizer) = state.authorizer(caller) else { return LookupResult::NotFound };
@@ -84,10 +82,7 @@ impl Resolver {
         let is_visible = |instance: &&Instance| can_read(&instance.host.node, &instance.service);
         match lookup {
             Lookup::Service { name, tag } => {
-                let has_tag = |instance: &&Instance| {
-                    tag.as_ref()
-                        .is_none_or(|tag| instance.tags.iter().any(|candidate| candidate.eq_ignore_ascii_case(tag)))
-                };
+                let has_tag = |instance: &&Instance| tag.as_ref().is_none_or(|tag| instance.has_tag(tag));
                 let instances = self.instances(name, state, config, now);
                 LookupResult::Instances {
                     instances: shuffled(instances.iter().filter(has_tag).filter(is_visible), rng),
@@ -112,23 +107,16 @@ impl Resolver {
                     None => LookupResult::NotFound,
                 }
             }
-            Lookup::PreparedQuery(name) => match prepared {
-                Some(prepared) => {
-                    let (mut instances, ttl) = self.execute(name, &prepared, state, config, now, rng);
-                    instances.retain(is_visible);
-                    LookupResult::Instances { instances, ttl }
-                }
-                _ => LookupResult::NotFound,
-            },
+            Lookup::PreparedQuery(name) => {
+                let Some(prepared_query) = prepared_query else { return LookupResult::NotFound };
+                let (mut instances, ttl) = self.execute(name, &prepared_query, state, config, now, rng);
+                instances.retain(is_visible);
+                LookupResult::Instances { instances, ttl }
+            }
             Lookup::Remote(..) | Lookup::Address(_) | Lookup::NonExistent | Lookup::External | Lookup::Rejected(_) => {
                 LookupResult::NotFound
             }
         }
-    }
-
-    /// Clears the cache after the state has been replaced.
-    pub fn clear(&mut self) {
-        *self = Resolver::default();
     }
 
     /// The healthy instances of a service.
@@ -136,14 +124,10 @@ impl Resolver {
         let is_healthy =
             |check: &Check<'_>| check.status != CRITICAL && !(config.only_passing && check.status != "passing");
         get_or_build(&mut self.services, name, now, state.service_index(name), || {
-            let (mut scanned, mut last_host) = (0, Host::default());
-            let instances = state.instances(name).inspect(|_| scanned += 1);
-            (
-                instances
-                    .filter_map(|(node, service)| build_instance(state, &node, &service, &mut last_host, is_healthy))
-                    .collect(),
-                scanned,
-            )
+            let (mut scan_count, mut last_host) = (0, Host::default());
+            let records = state.instances(name).inspect(|_| scan_count += 1);
+            let build = |(node, service)| build_instance(state, &node, &service, &mut last_host, is_healthy);
+            (records.filter_map(build).collect(), scan_count)
         })
     }
 
@@ -152,51 +136,47 @@ impl Resolver {
     fn execute(
         &mut self,
         name: &str,
-        prepared: &PreparedQuery<'_>,
+        prepared_query: &PreparedQuery<'_>,
         state: &State,
         config: &Config,
         now: Nanos,
         rng: &mut Rng,
     ) -> (Vec<&Instance>, u32) {
-        let near = DistanceOrigin::new(state, prepared.near());
+        let near = Point::for_node(state, prepared_query.near());
         let coordinates_index = if near.is_some() { state.topic_index(Topic::Coordinates) } else { 0 };
         let change_index =
-            [state.service_index(prepared.service()), state.topic_index(Topic::Queries), coordinates_index];
+            [state.service_index(prepared_query.service()), state.topic_index(Topic::Queries), coordinates_index];
         let change_index = change_index.into_iter().fold(0, u64::max);
         let instances = get_or_build(&mut self.queries, name, now, change_index, || {
-            let (mut scanned, mut last_host) = (0, Host::default());
-            let instances = state.instances(prepared.service()).inspect(|_| scanned += 1);
-            let matching = instances.filter(|(node, service)| prepared.matches(state, node, service));
+            let (mut scan_count, mut last_host) = (0, Host::default());
+            let instances = state.instances(prepared_query.service()).inspect(|_| scan_count += 1);
+            let matches = instances.filter(|(node, service)| prepared_query.matches(state, node, service));
             let results =
-                matching.filter_map(|(node, service)| build_instance(state, &node, &service, &mut last_host, |_| true));
+                matches.filter_map(|(node, service)| build_instance(state, &node, &service, &mut last_host, |_| true));
             let mut results: Vec<Instance> = results.collect();
             if let Some(near) = &near {
                 // Nonnegative floats sort like their bit patterns.
                 results.sort_by_cached_key(|instance| near.distance(state, &instance.host.node).to_bits());
             }
-            (results, scanned)
+            (results, scan_count)
         });
-        let ttl = parse_duration_or_zero(prepared.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
+        let ttl = parse_duration_or_zero(prepared_query.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
         let instances = if near.is_some() { instances.iter().collect() } else { shuffled(instances.iter(), rng) };
-        (instances, ttl.unwrap_or_else(|_| config.service_ttl(prepared.service())))
+        (instances, ttl.unwrap_or_else(|_| config.service_ttl(prepared_query.service())))
     }
 
     fn reverse_lookup(&mut self, address: &str, state: &State, now: Nanos) -> Option<&(String, String)> {
         let change_index = state.topic_index(Topic::Services);
         if !self.by_address.is_valid(now, change_index) {
-            let (mut by_address, mut scanned) = (BTreeMap::new(), 0);
+            let (mut by_address, mut scan_count) = (BTreeMap::new(), 0);
             for (node, service) in state.services() {
-                scanned += 1;
+                scan_count += 1;
                 if let Some(Value::String(service_address)) = parse_fields(service.body).remove("Address") {
                     by_address.entry(service_address).or_insert_with(|| (node.name.into(), service.name.into()));
                 }
             }
-            self.by_address = Cached {
-                value: by_address,
-                change_index,
-                bytes: 0,
-                fresh_until: now.plus(Nanos(scanned * CACHE_NANOS_PER_RECORD)),
-            };
+            let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));
+            self.by_address = Cached { value: by_address, change_index, bytes: 0, fresh_until };
         }
         self.by_address.value.get(address)
     }
@@ -211,19 +191,17 @@ fn get_or_build<'a>(
     build: impl FnOnce() -> (Vec<Instance>, u64),
 ) -> &'a [Instance] {
     if !cache.get(name).is_some_and(|cached| cached.is_valid(now, change_index)) {
-        let (instances, scanned) = build();
-        if scanned == 0 {
+        let (instances, scan_count) = build();
+        if scan_count == 0 {
             return &[]; // Unknown names are not cached.
         }
         cache.remove(name);
         if cache.len() >= NAMES_MAX || cache.values().map(|cached| cached.bytes).sum::<usize>() > BYTES_MAX {
             cache.clear();
         }
-        let fresh_until = now.plus(Nanos(scanned * CACHE_NANOS_PER_RECORD));
-        cache.insert(
-            name.into(),
-            Cached { bytes: memory_bytes(&instances), value: instances, change_index, fresh_until },
-        );
+        let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));
+        let bytes = memory_bytes(&instances);
+        cache.insert(name.into(), Cached { value: instances, change_index, fresh_until, bytes });
     }
     &cache[name].value
 }
@@ -258,10 +236,8 @@ fn build_instance(
     if last_host.node != node.name {
         *last_host = build_host(node);
     }
-    Some(Instance {
-        tags,
-        ..Instance::new(last_host.clone(), service.name, &parse_fields(service.body).into(), has_warning)
-    })
+    let fields = parse_fields(service.body).into();
+    Some(Instance { tags, ..Instance::new(last_host.clone(), service.name, &fields, has_warning) })
 }
 
 fn build_host(node: &Node<'_>) -> Host {
@@ -275,13 +251,13 @@ fn shuffled<'a, T>(items: impl Iterator<Item = &'a T>, rng: &mut Rng) -> Vec<&'a
 }
 
 impl Config {
-    /// The TTL configured for the exact name, or else for the longest matching prefix.
+    /// The TTL configured for a service. An exact name takes precedence over a prefix, and a longer prefix over a shorter one.
     pub(super) fn service_ttl(&self, name: &str) -> u32 {
         let is_match = |pattern: &str| match pattern.strip_suffix('*') {
             Some(prefix) => name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix)),
             None => pattern.eq_ignore_ascii_case(name),
         };
-        let matching = self.service_ttls.iter().filter(|(pattern, _)| is_match(pattern));
-        matching.max_by_key(|(pattern, _)| (!pattern.ends_with('*'), pattern.len())).map_or(0, |(_, ttl)| *ttl)
+        let matches = self.service_ttls.iter().filter(|(pattern, _)| is_match(pattern));
+        matches.max_by_key(|(pattern, _)| (!pattern.ends_with('*'), pattern.len())).map_or(0, |(_, ttl)| *ttl)
     }
 }

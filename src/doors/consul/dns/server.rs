@@ -1,6 +1,6 @@
 //! The node-wide part of the DNS door: its settings and the state that all edges share.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_base::keys::{ConfigError, Listen, config_error};
@@ -52,18 +52,13 @@ impl quorate_door::Server for Server {
     fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
         let ttl = |text: &String| {
             let parsed = text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
-            parsed.ok_or_else(|| {
-                config_error("consul-dns-service-ttl", format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5"))
-            })
+            let message = format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5");
+            parsed.ok_or_else(|| config_error("consul-dns-service-ttl", message))
         };
         let recursor = |text: &String| {
-            let address = text.parse::<SocketAddr>().ok();
-            address.or_else(|| Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, 53))).ok_or_else(|| {
-                config_error(
-                    "consul-dns-recursors",
-                    format!("{text:?} is neither ADDRESS nor ADDRESS:PORT, such as 1.1.1.1"),
-                )
-            })
+            let address = text.parse::<SocketAddr>().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
+            let message = format!("{text:?} is neither ADDRESS nor ADDRESS:PORT, such as 1.1.1.1");
+            address.map_err(|_| config_error("consul-dns-recursors", message))
         };
         let datacenters = node.args_of::<crate::server::Args>().datacenters()?;
         let config = Config {

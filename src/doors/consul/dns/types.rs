@@ -69,9 +69,9 @@ pub enum Lookup {
     /// A reverse lookup.
     Reverse(IpAddr),
     Servers,
-    /// A name in our domain that cannot exist.
+    /// A name in this server's domain that cannot exist.
     NonExistent,
-    /// A name outside our domain.
+    /// A name outside this server's domain.
     External,
     /// A query that is rejected with this code.
     Rejected(Rcode),
@@ -103,11 +103,8 @@ pub struct Instance {
 
 impl Host {
     pub fn new(node: &str, address: &str, meta: &Value) -> Host {
-        let meta = meta
-            .as_object()
-            .into_iter()
-            .flatten()
-            .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+        let pairs = meta.as_object().into_iter().flatten();
+        let meta = pairs.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
         Host { node: node.into(), address: address.into(), meta: meta.collect() }
     }
 }
@@ -128,7 +125,11 @@ impl Instance {
         }
     }
 
-    /// The instance's address, or else its node's.
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|candidate| candidate.eq_ignore_ascii_case(tag))
+    }
+
+    /// The instance's own address if it has one, and otherwise its node's address.
     pub fn effective_address(&self) -> &str {
         if self.address.is_empty() { &self.host.address } else { &self.address }
     }

@@ -1,39 +1,36 @@
 //! The requests that change an agent's registrations.
 
-use serde_json::{Map, Value};
-
 use super::depth::check_depth;
 use crate::agent::checks;
 use crate::agent::services::Registration;
 use crate::catalog::ServiceParts;
 use crate::definitions::CheckDefinition;
 use crate::error::{ApiError, decode_error};
+use crate::json::JsonObject;
 use crate::schema::{self, decode};
-
-type Object = Map<String, Value>;
 
 #[derive(Clone, Debug)]
 pub enum Change {
     /// Registers a service with its checks. If `replace_checks` is set, the service's other checks are removed.
     RegisterService {
         id: String,
-        body: Object,
-        checks: Vec<Object>,
+        body: JsonObject,
+        checks: Vec<JsonObject>,
         replace_checks: bool,
     },
     /// Registers a check. The object always has the fields `CheckID` and `ServiceID`.
-    RegisterCheck(Object),
+    RegisterCheck(JsonObject),
     DeregisterService(String),
     DeregisterCheck(String),
 }
 
 /// Removes the given fields, ignoring case and underscores in their names.
-fn without_fields(mut object: Object, names: &[&str]) -> Object {
+fn without_fields(mut object: JsonObject, names: &[&str]) -> JsonObject {
     object.retain(|name, _| !names.iter().any(|other| name.replace('_', "").eq_ignore_ascii_case(other)));
     object
 }
 
-fn normalize_check(object: Object, id: &str, service: &str) -> Object {
+fn normalize_check(object: JsonObject, id: &str, service: &str) -> JsonObject {
     let mut object = without_fields(object, &["ID", "CheckID", "ServiceID", "Token"]);
     object.extend([("CheckID".into(), id.into()), ("ServiceID".into(), service.into())]);
     object
@@ -47,30 +44,22 @@ impl Change {
                 check_depth(body)?;
                 let Registration { service, checks } = Registration::parse(body)?;
                 let id = ServiceParts::parse(&service, "Name")?.id.to_owned();
-                let normalize = |(spec, _): (Object, _)| {
+                let normalize = |(spec, _): (JsonObject, _)| {
                     normalize_check(spec.clone(), spec["CheckID"].as_str().unwrap_or_default(), &id)
                 };
                 let checks = checks.into_iter().map(normalize).collect();
-                let replace_checks = query
-                    .split('&')
-                    .any(|part| matches!(part.strip_prefix("replace-existing-checks"), Some("" | "=" | "=true")));
-                Change::RegisterService {
-                    id,
-                    body: without_fields(service, &["Check", "Checks", "Token"]),
-                    checks,
-                    replace_checks,
-                }
+                let is_replace_param =
+                    |part: &str| matches!(part.strip_prefix("replace-existing-checks"), Some("" | "=" | "=true"));
+                let body = without_fields(service, &["Check", "Checks", "Token"]);
+                Change::RegisterService { id, body, checks, replace_checks: query.split('&').any(is_replace_param) }
             }
             Some(("check", "register")) => {
                 check_depth(body)?;
                 let object = decode(body)?;
                 checks::parse_definition(&object)?;
                 let service = schema::text(&object, "ServiceID").map_err(decode_error)?;
-                Change::RegisterCheck(normalize_check(
-                    object.clone(),
-                    checks::check_id(&object).map_err(decode_error)?,
-                    service,
-                ))
+                let id = checks::check_id(&object).map_err(decode_error)?;
+                Change::RegisterCheck(normalize_check(object.clone(), id, service))
             }
             Some((kind, rest)) => match (kind, rest.strip_prefix("deregister/")) {
                 ("service", Some(id)) => Change::DeregisterService(id.into()),
@@ -91,6 +80,6 @@ impl Change {
     }
 }
 
-pub(super) fn is_script(check: &Object) -> bool {
+pub(super) fn is_script(check: &JsonObject) -> bool {
     CheckDefinition::parse(check).is_ok_and(|definition| definition.kind == "script")
 }

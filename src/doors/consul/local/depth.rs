@@ -1,7 +1,7 @@
 //! Limits the JSON nesting depth of registrations. The parser accepts 127 levels, and the agent's state file and the servers'
 //! listings wrap a registration in a few more.
 
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_request};
 
 const REGISTRATION_DEPTH_MAX: usize = 64;
 const PARSER_DEPTH_MAX: usize = 120;
@@ -24,25 +24,23 @@ fn depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 }
 
 pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
-    match depths(registration).all(|(_, depth)| depth <= REGISTRATION_DEPTH_MAX) {
-        true => Ok(()),
-        false => {
-            Err(ApiError::new(400, format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON")))
-        }
+    if depths(registration).any(|(_, depth)| depth > REGISTRATION_DEPTH_MAX) {
+        return Err(bad_request(format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON")));
     }
+    Ok(())
 }
 
 /// Replaces values that are nested too deeply for the parser with `null`. The catalog and state files written by release 0.3.0
 /// may contain such values.
 pub fn without_deep_values(json: &[u8]) -> Vec<u8> {
-    let (mut out, mut previous) = (Vec::with_capacity(json.len()), 0);
+    let (mut out, mut previous_depth) = (Vec::with_capacity(json.len()), 0);
     for (byte, depth) in depths(json) {
         if depth <= PARSER_DEPTH_MAX {
             out.push(byte);
-        } else if previous <= PARSER_DEPTH_MAX {
+        } else if previous_depth <= PARSER_DEPTH_MAX {
             out.extend_from_slice(b"null");
         }
-        previous = depth;
+        previous_depth = depth;
     }
     out
 }

@@ -8,12 +8,13 @@ use quorate_door::probe::{AddressPolicy, Probe};
 use quorate_realms::catalog::records::{self, CRITICAL};
 use quorate_wire::http1::percent_encode;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::change::{Change, is_script};
 use super::depth::without_deep_values;
 use crate::agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use crate::definitions::{CheckDefinition, Registrant};
+use crate::json::JsonObject;
 use crate::probes::plan::ProbePlan;
 use crate::probes::tracker::{CheckTracker, ProbeSlots};
 use crate::schema;
@@ -41,7 +42,7 @@ pub struct Registry {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Entry {
-    body: Map<String, Value>,
+    body: JsonObject,
     token: String,
     /// Whether the entry comes from a configuration file.
     #[serde(alias = "is_of_file")]
@@ -172,26 +173,19 @@ impl Registry {
         let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
             let tracker = check.tracker.get_or_insert_with(|| {
-                let definition = CheckDefinition::parse(&check.body)
-                    .unwrap_or_default()
-                    .registered_by(Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) });
+                let registrant = Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) };
+                let definition = CheckDefinition::parse(&check.body).unwrap_or_default().registered_by(registrant);
                 let plan = ProbePlan::parse(&definition.probe, "", "", true);
-                let first_probe_at = now.plus(Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1)));
-                CheckTracker::new(
-                    &records::Check::default(),
-                    "",
-                    plan,
-                    now,
-                    if definition.is_probe() { first_probe_at } else { Nanos::MAX },
-                )
+                let delay = Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1));
+                let first_probe_at = if definition.is_probe() { now.plus(delay) } else { Nanos::MAX };
+                CheckTracker::new(&records::Check::default(), "", plan, now, first_probe_at)
             });
             if tracker.next_probe_at <= now && tracker.in_flight.is_none() {
                 self.probe_count += 1;
                 let (number, on_done) = (self.probe_count, on_done.clone());
                 let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-                probes.extend(tracker.start(&self.probe_slots, now, number, policy, move |status, output| {
-                    on_done(number, status, output)
-                }));
+                let on_done = move |status, output| on_done(number, status, output);
+                probes.extend(tracker.start(&self.probe_slots, now, number, policy, on_done));
             }
         }
         probes
@@ -218,10 +212,8 @@ impl Registry {
         let call = |check: &mut Entry| {
             let (status, output, is_unsent) = check.result.as_mut()?;
             let body = std::mem::take(is_unsent).then(|| json!({"Status": status, "Output": output}))?;
-            Some(
-                check
-                    .call(format!("/v1/agent/check/update/{}", percent_encode(check.text("CheckID").as_bytes())), body),
-            )
+            let id = percent_encode(check.text("CheckID").as_bytes());
+            Some(check.call(format!("/v1/agent/check/update/{id}"), body))
         };
         self.checks.values_mut().filter_map(call).collect()
     }
@@ -243,16 +235,16 @@ impl Registry {
             check.is_critical
                 && CheckDefinition::parse(&check.body).is_ok_and(|definition| definition.deregister_after > 0)
         };
-        let expired =
+        let expired_ids =
             self.checks.values().filter(has_expired).map(|check| check.text("ServiceID").to_ascii_lowercase());
-        for id in expired.filter(|id| !services.contains_key(id)).collect::<Vec<_>>() {
+        for id in expired_ids.filter(|id| !services.contains_key(id)).collect::<Vec<_>>() {
             self.put(Change::DeregisterService(id), Entry::default);
         }
         for (id, check) in &mut self.checks {
             let status = checks.get(id).and_then(|row| row["Status"].as_str());
             check.is_sent &= status.is_some();
             check.is_critical = status == Some(CRITICAL);
-            check.result.iter_mut().for_each(|(local, _, is_unsent)| *is_unsent |= status != Some(local));
+            check.result.iter_mut().for_each(|(recorded, _, is_unsent)| *is_unsent |= status != Some(recorded));
         }
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
@@ -261,16 +253,16 @@ impl Registry {
                 let tags = row["Tags"].take();
                 service.body.insert("Tags".into(), tags);
             }
-            let local: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
+            let service_checks: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
             let is_intact =
                 catalog_row.is_some() && (service.synced_row.is_none() || service.synced_row == catalog_row);
-            let is_synced = service.is_sent && is_intact && local.iter().all(|check| check.is_sent);
+            let is_synced = service.is_sent && is_intact && service_checks.iter().all(|check| check.is_sent);
             service.is_sent = true;
             service.synced_row = catalog_row.filter(|_| is_synced);
             if !is_synced {
                 // Register the service and its checks in one call, because a service without checks would appear healthy.
                 let mut body = Value::from(service.body.clone());
-                body["Checks"] = local.iter().map(|check| Value::from(check.body.clone())).collect();
+                body["Checks"] = service_checks.iter().map(|check| Value::from(check.body.clone())).collect();
                 calls.push(service.call("/v1/agent/service/register".into(), body));
             }
         }
@@ -286,12 +278,8 @@ impl Registry {
         };
         let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
         calls.extend(services.keys().filter(|id| !self.services.contains_key(*id)).map(|id| remove("ServiceID", id)));
-        calls.extend(
-            checks
-                .keys()
-                .filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id))
-                .map(|id| remove("CheckID", id)),
-        );
+        let unknown_checks = checks.keys().filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id));
+        calls.extend(unknown_checks.map(|id| remove("CheckID", id)));
         calls
     }
 }
@@ -302,11 +290,8 @@ mod tests {
 
     fn registry_with(service: &str) -> Registry {
         let mut registry = Registry::default();
-        registry.apply(
-            Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap(),
-            "t",
-            true,
-        );
+        let change = Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap();
+        registry.apply(change, "t", true);
         registry
     }
 
@@ -326,10 +311,8 @@ mod tests {
             assert_eq!(registry.reconcile("n", &web, &check), []);
         }
         let calls = registry.reconcile("n", &json!({"Web": {"Port": 1}, "other": {}}), &check);
-        assert_eq!(
-            calls.iter().map(|call| &call.body).collect::<Vec<_>>(),
-            [&json!({"Node": "n", "ServiceID": "other"})]
-        );
+        let bodies: Vec<_> = calls.into_iter().map(|call| call.body).collect();
+        assert_eq!(bodies, [json!({"Node": "n", "ServiceID": "other"})]);
     }
 
     #[test]
@@ -343,11 +326,8 @@ mod tests {
 
     #[test]
     fn a_stored_script_is_dropped_once_scripts_are_disabled() {
-        let saved = registry_with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
-        assert_eq!(
-            [true, false]
-                .map(|allows_scripts| Registry::load(&saved, allows_scripts).unwrap().is_probed("service:web")),
-            [true, false]
-        );
+        let bytes = registry_with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
+        let is_probed = |allows_scripts| Registry::load(&bytes, allows_scripts).unwrap().is_probed("service:web");
+        assert!(is_probed(true) && !is_probed(false));
     }
 }

@@ -3,11 +3,12 @@
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_door::probe::Endpoint;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::http::{HttpProbe, Url, split_host_port, tls_settings};
 use super::protocols::Protocol;
 use crate::definitions::headers_fit;
+use crate::json::JsonObject;
 use crate::records::parse_fields;
 use crate::schema::{parse_duration, string_list, text};
 
@@ -25,7 +26,7 @@ pub struct ProbePlan {
     pub timeout: Nanos,
     /// Whether the client that registered the check may probe the server's loopback addresses. See `Registrant::is_local`.
     pub is_local: bool,
-    /// A hash of the token that registered the check, or else of the name of its node.
+    /// A hash of the token that registered the check. Without a token, a hash of the name of the check's node.
     pub client: u64,
     /// A hash of the probed host and port, or of the script's program.
     pub target: u64,
@@ -45,19 +46,21 @@ fn is_localhost(host: &str) -> bool {
         || address.is_ok_and(|address| address.to_canonical().is_loopback() || address.is_unspecified())
 }
 
-fn parse_headers(object: &Map<String, Value>) -> Vec<(String, String)> {
+fn parse_headers(object: &JsonObject) -> Vec<(String, String)> {
     // Ignore oversized headers. Checks stored by release 0.3.0 may have headers of any size.
-    let entries =
-        object.get("Header").filter(|entries| headers_fit(entries)).and_then(Value::as_object).into_iter().flatten();
-    let expand = |(name, values): (&String, &Value)| {
-        let values = values.as_array().cloned().unwrap_or_default();
-        values.into_iter().filter_map(|value| Some((name.clone(), value.as_str()?.into()))).collect::<Vec<_>>()
-    };
+    let header = object.get("Header").filter(|header| headers_fit(header)).and_then(Value::as_object);
+    let mut headers = Vec::new();
+    for (name, values) in header.into_iter().flatten() {
+        // Drop internal headers, so that a check cannot impersonate a client agent or another datacenter.
+        if name.to_ascii_lowercase().contains("x-quorate-") {
+            continue;
+        }
+        let values = values.as_array().into_iter().flatten().filter_map(Value::as_str);
+        headers.extend(values.map(|value| (name.clone(), value.to_owned())));
+    }
     // A line break in a header could inject another request.
-    let is_one_line = |(name, value): &(String, String)| !format!("{name}{value}").contains(['\r', '\n', '\0']);
-    // Drop internal headers, so that a check cannot impersonate a client agent or another datacenter.
-    let entries = entries.filter(|(name, _)| !name.to_ascii_lowercase().contains("x-quorate-"));
-    entries.flat_map(expand).filter(is_one_line).collect()
+    headers.retain(|(name, value)| !format!("{name}{value}").contains(['\r', '\n', '\0']));
+    headers
 }
 
 impl ProbePlan {
@@ -65,30 +68,23 @@ impl ProbePlan {
     /// true if that node is this server's.
     pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
         let object = parse_fields(probe);
-        let string = |name| text(&object, name).unwrap_or_default().to_owned();
+        let string = |name: &str| text(&object, name).unwrap_or_default().to_owned();
         let flag = |name| object.get(name).is_some_and(|value| *value == true);
         let duration = |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
         let number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
         let (kind, is_local) = (string("Kind"), flag("Local"));
         let host_override =
             |host: &str| (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned());
-        let destination = |target: &str, is_udp| {
-            let (host, port) = split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
-            Endpoint { host: host_override(&host).unwrap_or(host), port, is_udp, tls: None }
-        };
-        let (name, skip_verify) = (string("TLSServerName"), flag("TLSSkipVerify"));
+        let (server_name, skip_verify) = (string("TLSServerName"), flag("TLSSkipVerify"));
         let target = match &kind[..] {
-            "http" => string("HTTP"),
-            "tcp" => string("TCP"),
-            "udp" => string("UDP"),
-            "grpc" => string("GRPC"),
-            "h2ping" => string("H2PING"),
+            "http" | "tcp" | "udp" | "grpc" | "h2ping" => string(&kind.to_ascii_uppercase()),
             "host" => format!("{address}:{HOST_PORT}"),
             _ => String::new(),
         };
-        let mut destination = destination(&target, kind == "udp");
+        let (host, port) = split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
         let is_tls = kind == "grpc" && flag("GRPCUseTLS") || kind == "h2ping" && flag("H2PingUseTLS");
-        destination.tls = tls_settings(is_tls, &name, skip_verify, true);
+        let tls = tls_settings(is_tls, &server_name, skip_verify, true);
+        let destination = Endpoint { host: host_override(&host).unwrap_or(host), port, is_udp: kind == "udp", tls };
         let method = Some(string("Method")).filter(|method| !method.is_empty());
         let http = HttpProbe {
             method: method.unwrap_or("GET".into()),
@@ -97,7 +93,7 @@ impl ProbePlan {
             disable_redirects: flag("DisableRedirects"),
             host_override: Url::parse(&target).and_then(|url| host_override(&url.host)),
             url: target.clone(),
-            server_name: name,
+            server_name,
             skip_verify,
             ..HttpProbe::default()
         };
@@ -108,8 +104,8 @@ impl ProbePlan {
             let alias_node = string("AliasNode");
             (if alias_node.is_empty() { node.into() } else { alias_node }, string("AliasService"))
         });
-        let (warning_threshold, critical_threshold) =
-            (number("FailuresBeforeWarning"), number("FailuresBeforeCritical"));
+        let warning_threshold = number("FailuresBeforeWarning");
+        let critical_threshold = number("FailuresBeforeCritical");
         let endpoint = match Url::parse(&target) {
             Some(url) => (host_override(&url.host).unwrap_or(url.host), url.port),
             None => (destination.host.clone(), destination.port),

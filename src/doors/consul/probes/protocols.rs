@@ -131,12 +131,10 @@ impl ProbeProtocol for GrpcHealth {
                 let mut out = Vec::new();
                 match self.client.receive(bytes, &mut out) {
                     Err(error) => critical(error.to_string()),
-                    Ok(events) => events.into_iter().find_map(|grpc_event| self.on_grpc_event(grpc_event)).unwrap_or(
-                        match out.len() {
-                            0 => Step::Receive,
-                            _ => Step::Send(out),
-                        },
-                    ),
+                    Ok(events) => {
+                        let result = events.into_iter().find_map(|grpc_event| self.on_grpc_event(grpc_event));
+                        result.unwrap_or(if out.is_empty() { Step::Receive } else { Step::Send(out) })
+                    }
                 }
             }
             Event::TimedOut => critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded"),
@@ -153,8 +151,6 @@ struct H2Ping {
     input: Vec<u8>,
 }
 
-const PING: u8 = 6;
-
 impl ProbeProtocol for H2Ping {
     fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
@@ -162,18 +158,17 @@ impl ProbeProtocol for H2Ping {
             Event::Connected => {
                 let mut out = PREFACE.to_vec();
                 put_settings(&mut out, &[]);
-                put_frame_header(&mut out, 8, PING, 0, 0);
+                put_frame_header(&mut out, 8, frame::PING, 0, 0);
                 out.extend_from_slice(b"quorate!");
                 Step::Send(out)
             }
             Event::Received(bytes) => {
                 self.input.extend_from_slice(bytes);
-                let input = std::mem::take(&mut self.input);
-                let mut rest = &input[..];
+                let mut rest = &self.input[..];
                 loop {
                     match parse_frame(rest) {
                         Err(error) => return critical(format!("HTTP2 ping failed: {error}")),
-                        Ok(Some(frame)) if frame.kind == PING && frame.flags & frame::ACK != 0 => {
+                        Ok(Some(frame)) if frame.kind == frame::PING && frame.flags & frame::ACK != 0 => {
                             return Step::Done(PASSING, "HTTP2 ping was successful".into());
                         }
                         Ok(Some(frame)) => rest = &rest[frame::HEADER_BYTES + frame.body.len()..],

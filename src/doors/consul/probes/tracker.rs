@@ -21,7 +21,7 @@ const RETRY_DELAY: Nanos = Nanos(500_000_000);
 pub type ProbeSlots = SlotPool<RUNNING_MAX>;
 
 pub struct CheckTracker {
-    /// The probe's settings and the node's address. If either changes, tracking starts afresh.
+    /// The probe's settings and the node's address. If either changes, tracking starts again.
     pub probe: String,
     pub address: String,
     pub plan: ProbePlan,
@@ -85,24 +85,13 @@ impl CheckTracker {
         Some(Probe { protocol: self.plan.protocol.new_exchange(), timeout: self.plan.timeout, policy, cancel, on_done })
     }
 
-    /// Adopts the status and output from the catalog.
-    pub fn adopt(&mut self, check: &Check<'_>) {
-        if !self.is_in_sync(check) {
-            self.status = check.status.into();
-            self.output = check.output.into();
+    /// Reconciles the tracker with the check's catalog record, which reflects this server's first `applied_writes`
+    /// commands. Returns false if the two differ while a result is in flight. The caller must then read the catalog again.
+    pub fn reconcile(&mut self, check: &Check<'_>, applied_writes: u64) -> bool {
+        if self.last_command <= applied_writes {
+            check.status.clone_into(&mut self.status);
+            check.output.clone_into(&mut self.output);
         }
-    }
-
-    /// Reconciles the tracker with the check's catalog record, which reflects this server's commands up to `applied`. Returns
-    /// false if they differ while a result is still in flight; the caller must then read the catalog again.
-    pub fn reconcile(&mut self, check: &Check<'_>, applied: u64) -> bool {
-        if self.last_command <= applied {
-            self.adopt(check);
-        }
-        self.is_in_sync(check)
-    }
-
-    pub fn is_in_sync(&self, check: &Check<'_>) -> bool {
         (&self.status[..], &self.output[..]) == (check.status, check.output)
     }
 
@@ -194,8 +183,8 @@ mod tests {
         let mut tracker = CheckTracker::new(&check, "", ProbePlan::parse("{}", "", "", false), Nanos(0), Nanos(0));
         tracker.last_command = 1;
         assert!(tracker.reconcile(&check, 0));
-        let overwritten = Check { status: "warning", ..check };
-        assert!(!tracker.reconcile(&overwritten, 0));
-        assert!(tracker.reconcile(&overwritten, 1));
+        let overwritten_check = Check { status: "warning", ..check };
+        assert!(!tracker.reconcile(&overwritten_check, 0));
+        assert!(tracker.reconcile(&overwritten_check, 1));
     }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate_base::Nanos;
-use quorate_base::work;
+use quorate_base::{Nanos, work};
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_door::{Consistency, Cx};
+use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::rules::Resource;
-use quorate_realms::catalog::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State, ops};
-use quorate_state::{PAYLOAD_MAX, RealmId};
+use quorate_realms::catalog::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
+use quorate_state::PAYLOAD_MAX;
 use quorate_wire::chunks::put_chunk;
 
 use super::{Pending, Session};
@@ -16,10 +16,10 @@ use crate::archive::restore::Restore;
 use crate::config::AclMode;
 use crate::context::Context;
 use crate::edge::EdgeState;
-use crate::error::{ApiError, NO_LEADER};
+use crate::error::{ApiError, NO_LEADER, bad_request, server_error};
 use crate::lists::SLICE_WORK;
 use crate::long_response::{LongResponse, SLOW_READER_TIMEOUT};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, catalog_write};
+use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, read_catalog, write_ops};
 use crate::progress::{Progress, ReadResult};
 use crate::records::parse_uuid;
 use crate::reply::{NodeStatus, Reply};
@@ -61,7 +61,7 @@ impl Session {
         match action {
             Action::Read(_) => self.read_state(cx, request, consistency),
             Action::Restore if request.has_param("stale") => {
-                self.reject(cx, &ApiError::new(500, "stale not allowed for restore"));
+                self.reject(cx, &server_error("stale not allowed for restore"));
             }
             Action::Refresh(_) if !request.is_retry => self.read_state(cx, request, Consistency::Local),
             Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore => {
@@ -82,7 +82,7 @@ impl Session {
     pub(super) fn wait_for_leader(&mut self, cx: &mut Cx<'_>, request: Box<Request>) {
         let deadline = request.received_at.plus(LEADER_TIMEOUT);
         if cx.now >= deadline {
-            return self.reject(cx, &ApiError::new(500, NO_LEADER));
+            return self.reject(cx, &server_error(NO_LEADER));
         }
         let retry_at = if cx.is_serving { cx.now.plus(RETRY_DELAY) } else { deadline };
         cx.set_alarm(retry_at.min(deadline));
@@ -92,7 +92,7 @@ impl Session {
     pub(super) fn read_state(&mut self, cx: &mut Cx<'_>, request: Box<Request>, consistency: Consistency) {
         // `QUERY_AND_WATCH` also subscribes this edge to all changes after the returned state.
         let query = if request.index > 0 || request.has_param("hash") { QUERY_AND_WATCH } else { QUERY_STATE };
-        cx.read(RealmId::Catalog, consistency, 0, |out| out.push(query));
+        read_catalog(cx, consistency, 0, query);
         self.pending = Pending::State(request);
     }
 
@@ -107,31 +107,30 @@ impl Session {
         edge: &mut EdgeState,
         cx: &mut Cx<'_>,
         request: Box<Request>,
-        write_ops: &Ops,
+        ops: &Ops,
         plan: WriteResult,
         state: Option<&Arc<State>>,
     ) {
-        match write_ops.check_size(PAYLOAD_MAX).and(plan) {
+        match ops.check_size(PAYLOAD_MAX).and(plan) {
             Ok(WritePlan::Commit(respond)) => {
-                let denials = state.map(|state| state.denials(&write_ops.payload)).unwrap_or_default();
-                if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&write_ops.payload)) {
+                let denials = state.map(|state| state.denials(&ops.payload)).unwrap_or_default();
+                if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&ops.payload)) {
                     // Denied writes and no-ops skip the log. Confirm with a linearizable read first, because the local state may
                     // be stale.
                     if !request.is_retry {
                         return self.retry_linearizable(cx, request);
                     }
-                    let (applied, mut reply) = (
-                        ApplyResult { succeeded: true, body: &denials, is_rejected: !denials.is_empty() },
-                        Reply::default(),
-                    );
-                    let result = respond(&request, &applied, &mut reply).map(|()| Progress::Done);
+                    let apply_result =
+                        ApplyResult { succeeded: true, body: &denials, is_rejected: !denials.is_empty() };
+                    let mut reply = Reply::default();
+                    let result = respond(&request, &apply_result, &mut reply).map(|()| Progress::Done);
                     return self.finish(edge, cx, request, reply, result);
                 }
-                cx.write(&catalog_write(ops::WRITE), 0, |out| out.extend_from_slice(&write_ops.payload));
+                write_ops(cx, 0, &ops.payload);
                 self.pending = Pending::Outcome(request, respond);
             }
             Ok(WritePlan::ResetTimer(timer)) => {
-                edge.refreshes.push(cx.now, cx.conn, timer, &write_ops.payload);
+                edge.refreshes.push(cx.now, cx.conn, timer, &ops.payload);
                 self.pending = Pending::Refresh(Request { reset_timer: timer, is_retry: true, ..*request }.into());
             }
             Ok(WritePlan::Respond(reply)) => self.respond(cx, &request, &reply, &mut edge.compressor),
@@ -155,7 +154,7 @@ impl Session {
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE_COST);
             if crate::json::parsed_size(&request.body) > PARSED_MAX {
-                return self.reject(cx, &ApiError::new(400, "the request has too many JSON values; split it"));
+                return self.reject(cx, &bad_request("the request has too many JSON values; split it"));
             }
         }
         if self.has_sent_token
@@ -164,12 +163,12 @@ impl Session {
         {
             cx.mark_authenticated();
         }
-        let authorized = match state {
+        let authorization = match state {
             Some(state) => permissions::authorize(&request, &edge.config, cx.cluster_view(), state),
             None => Ok(Context::new(&edge.config, cx.cluster_view())),
         };
         let is_write = matches!(action, Action::Refresh(_) | Action::Write(_));
-        let context = match authorized {
+        let context = match authorization {
             Ok(context) => context,
             // Retry before rejecting, because the local state may lack a token or a rule that was just created through another node.
             Err(error) if !request.is_retry && (error.text == ACL_NOT_FOUND || is_write) => {
@@ -219,17 +218,16 @@ impl Session {
             (Action::Renew, _) => match request.required_name("Missing session").map(parse_uuid) {
                 Ok(Some(id)) => {
                     // Renewing a session needs the same permission as destroying it.
-                    match state.map(|state| state.authorize(&context.authorizer, &ops::Op::DestroySession(id))) {
+                    match state.map(|state| state.authorize(&context.authorizer, &Op::DestroySession(id))) {
                         Some(Err(_)) if !request.is_retry => return self.retry_linearizable(cx, request),
                         Some(Err(error)) => return self.reject(cx, &ApiError::new(403, error)),
                         _ => {}
                     }
-                    let caller = context.caller;
-                    edge.renewals.push(cx.conn, caller, id);
+                    edge.renewals.push(cx.conn, context.caller, id);
                     self.pending = Pending::Renewal(request);
                 }
                 Ok(None) => {
-                    let id = String::from_utf8_lossy(request.key()).into_owned();
+                    let id = request.key_text();
                     self.reject(cx, &ApiError::new(404, format!("Session id '{id}' not found")));
                 }
                 Err(error) => self.finish(edge, cx, request, reply, Err(error)),
@@ -246,9 +244,9 @@ impl Session {
                     let restore = Restore::new(request, upload, &context, state, new_id);
                     self.continue_upload(cx, restore.into());
                 }
-                // The body was not set aside as an upload. The session recognizes uploads by their literal path, before it reads
-                // the body.
-                None => self.reject(cx, &ApiError::new(400, "upload snapshots to the exact path /v1/snapshot")),
+                // The session recognizes an upload by its literal path before it reads the body. This request has spelled the path
+                // differently, so its body was not streamed.
+                None => self.reject(cx, &bad_request("upload snapshots to the exact path /v1/snapshot")),
             },
             (Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore, None) => {
                 unreachable!("these actions always read the state")
@@ -269,13 +267,13 @@ impl Session {
             Ok(Progress::Done | Progress::Continue) => {}
             Err(error) => reply.set_error(error),
             Ok(Progress::StreamLog(tail)) => {
-                reply.begin_stream(self.acl_mode, cx.out());
+                Reply::begin_stream(self.acl_mode, cx.out());
                 self.pending = Pending::LogStream(tail.into());
                 return cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL));
             }
             Ok(Progress::Repeat(interval)) => {
                 if !std::mem::replace(&mut self.is_streaming, true) {
-                    reply.begin_stream(self.acl_mode, cx.out());
+                    Reply::begin_stream(self.acl_mode, cx.out());
                 }
                 put_chunk(cx.out(), &reply.body);
                 self.pending = Pending::Repeat(request);
@@ -293,8 +291,8 @@ impl Session {
                 let deadline = request.received_at.plus(wait).plus(Nanos(jitter));
                 cx.set_alarm(deadline);
                 request.was_missing = reply.is_missing;
-                self.pending =
-                    Pending::Blocked(edge.blocking_queries.join(*request, &notifications, cx.conn), deadline);
+                let group = edge.blocking_queries.join(*request, &notifications, cx.conn);
+                self.pending = Pending::Blocked(group, deadline);
                 return;
             }
         }

@@ -8,7 +8,7 @@ use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
 use super::{Pending, Session};
 use crate::datacenters::{CallHandle, CallPlan, Datacenters};
 use crate::edge::EdgeState;
-use crate::error::ApiError;
+use crate::error::{bad_request, server_error};
 use crate::progress::Progress;
 use crate::reply::Reply;
 use crate::request::{Request, Via};
@@ -39,25 +39,20 @@ pub fn destination(cx: &mut Cx<'_>, request: &Request, datacenters: &Datacenters
 impl Session {
     pub(super) fn forward(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, request: Box<Request>, datacenter: &str) {
         if self.upload.is_some() {
-            return self.reject(cx, &ApiError::new(400, "restore a snapshot at a server of its own datacenter"));
+            return self.reject(cx, &bad_request("restore a snapshot at a server of its own datacenter"));
         }
         let headers =
             [("X-Consul-Token", &*request.token), ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" })];
         let call = edge.config.datacenters.build_call(datacenter, &request.request_line(), &headers, &request.body);
         // A request is forwarded only once, so wrong addresses cannot form a loop.
         let Some(call) = call.filter(|_| request.via != Via::Datacenter) else {
-            return self.reject(cx, &ApiError::new(500, "No path to datacenter"));
+            return self.reject(cx, &server_error("No path to datacenter"));
         };
         let wait = request.wait_timeout().ok().filter(|_| request.index > 0).map_or(0, |wait| wait.0 + wait.0 / 16);
         let is_read_only = request.route.method == "GET";
-        let calls = CallPlan {
-            queue: [call].into(),
-            is_read_only,
-            timeout: FORWARD_TIMEOUT.plus(Nanos(wait)),
-            validator: None,
-        };
-        let mut reply = Reply::default();
-        reply.set_error(ApiError::new(500, "Remote DC has no server currently reachable"));
+        let timeout = FORWARD_TIMEOUT.plus(Nanos(wait));
+        let calls = CallPlan { queue: [call].into(), is_read_only, timeout, validator: None };
+        let reply = server_error("Remote DC has no server currently reachable").into();
         self.finish(edge, cx, request, reply, Ok(Progress::Forward(calls.into())));
     }
 
@@ -65,13 +60,13 @@ impl Session {
         &mut self,
         edge: &mut EdgeState,
         cx: &mut Cx<'_>,
-        forwarded: Box<(CallHandle, Request, Reply)>,
+        forwarded_request: Box<(CallHandle, Request, Reply)>,
     ) {
-        let (handle, request, reply) = &*forwarded;
+        let (handle, request, reply) = &*forwarded_request;
         match handle.poll(cx.now) {
             Err(next_poll) => {
                 cx.set_alarm(next_poll);
-                self.pending = Pending::Forwarded(forwarded);
+                self.pending = Pending::Forwarded(forwarded_request);
             }
             Ok(None) => self.respond(cx, request, reply, &mut edge.compressor),
             Ok(Some(remote)) => {

@@ -11,7 +11,7 @@ use crate::archive::restore::UploadHead;
 use crate::blocking_queries::SharedResult;
 use crate::config::AclMode;
 use crate::edge::EdgeState;
-use crate::error::{ApiError, LEADERSHIP_LOST};
+use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::long_response::LongResponse;
 use crate::ops::ApplyResult;
 use crate::progress::Progress;
@@ -43,16 +43,13 @@ impl Session {
                 break StopReason::NoPermits;
             }
             let mut headers = EMPTY_HEADERS;
-            let mut length = None;
             let is_archive = rest.starts_with(SNAPSHOT_UPLOAD_PREFIX);
-            let parsed = if is_archive {
-                let (parsed, content_length) = take_head(&mut rest, &mut headers, cx.out());
-                length = content_length;
-                parsed
+            let (parse_result, length) = if is_archive {
+                take_head(&mut rest, &mut headers, cx.out())
             } else {
-                self.requests.take(&mut rest, &mut headers, BODY_MAX, cx.out())
+                (self.requests.take(&mut rest, &mut headers, BODY_MAX, cx.out()), None)
             };
-            match parsed {
+            match parse_result {
                 ParseResult::Incomplete(bytes) => {
                     if !rest.is_empty() && self.request_started_at == Nanos(0) {
                         self.request_started_at = cx.now;
@@ -60,10 +57,7 @@ impl Session {
                     }
                     break StopReason::NeedBytes(bytes);
                 }
-                ParseResult::Invalid(status, text) => {
-                    self.should_close = true;
-                    self.reject(cx, &ApiError::new(status, text));
-                }
+                ParseResult::Invalid(status, text) => self.reject_and_close(cx, &ApiError::new(status, text)),
                 ParseResult::Complete(request) => {
                     self.request_started_at = Nanos(0);
                     // Like Consul, this door does not offer keep-alive to HTTP/1.0 clients.
@@ -131,7 +125,7 @@ impl Session {
 
     /// Delivers the result that a group of identical blocking queries shares, if this connection's query is still in that group.
     pub(crate) fn on_group_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, group: u32, result: &SharedResult) {
-        if !matches!(self.pending, Pending::Blocked(own_group, _) if own_group == group) {
+        if self.group() != Some(group) {
             return;
         }
         cx.set_alarm(Nanos::MAX);
@@ -152,9 +146,9 @@ impl Session {
         let mut reply = Reply::default();
         let result = match outcome {
             Outcome::Done { reply: bytes, .. } => {
-                ApplyResult::decode(bytes).and_then(|applied| respond(&request, &applied, &mut reply))
+                ApplyResult::decode(bytes).and_then(|apply_result| respond(&request, &apply_result, &mut reply))
             }
-            Outcome::Unknown => Err(ApiError::new(500, LEADERSHIP_LOST)),
+            Outcome::Unknown => Err(server_error(LEADERSHIP_LOST)),
         };
         result.err().into_iter().for_each(|error| reply.set_error(error));
         self.respond(cx, &request, &reply, &mut edge.compressor);
@@ -175,13 +169,11 @@ impl Session {
                 if cx.now < deadline {
                     return cx.set_alarm(deadline);
                 }
-                self.should_close = true;
-                self.reject(cx, &ApiError::unrouted(408, "timed out waiting for the rest of the request"));
+                self.reject_and_close(cx, &ApiError::unrouted(408, "timed out waiting for the rest of the request"));
             }
             Pending::Restoring(restore) => self.check_upload_progress(cx, restore),
             Pending::LogStream(mut tail) => {
-                let unread = cx.out_len();
-                tail.poll(unread, cx.out());
+                tail.poll(cx.out_len(), cx.out());
                 cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL));
                 self.pending = Pending::LogStream(tail);
             }

@@ -2,15 +2,15 @@
 
 use quorate_door::{Cx, Outcome, StopReason};
 use quorate_realms::catalog::fields::FieldWriter;
-use quorate_realms::catalog::ops::{ABORT_RESTORE, CONDITION_FAILED, RESTORE, STAGE_RESTORE};
+use quorate_realms::catalog::ops::{CONDITION_FAILED, RESTORE, STAGE_RESTORE};
 use quorate_realms::catalog::restore::encode_stage_restore;
 use quorate_realms::reply;
 
 use super::{Pending, READ_TIMEOUT, Session};
 use crate::archive::restore::{Restore, RestoreStep};
 use crate::edge::EdgeState;
-use crate::error::{ApiError, LEADERSHIP_LOST};
-use crate::ops::catalog_write;
+use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
+use crate::ops::{abort_restore, catalog_write};
 use crate::reply::Reply;
 
 /// An upload must deliver this many bytes in every `READ_TIMEOUT`.
@@ -55,7 +55,7 @@ impl Session {
             // Do not replace the catalog with an empty archive.
             Ok(RestoreStep::Replace) if slice_index == 0 => {
                 self.should_close = restore.wants_close;
-                self.reject(cx, &ApiError::new(500, "the snapshot has no records"));
+                self.reject(cx, &server_error("the snapshot has no records"));
                 return None;
             }
             Ok(RestoreStep::Replace) => {
@@ -81,19 +81,16 @@ impl Session {
     /// Responds with an error and discards the staged records.
     fn abort_upload(&mut self, cx: &mut Cx<'_>, restore: &Restore, error: ApiError) {
         if let Some(id) = restore.staging_id() {
-            cx.write(&catalog_write(STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ABORT_RESTORE, &[]));
+            abort_restore(cx, id);
         }
         self.reject(cx, &error);
     }
 
-    /// Aborts an upload that is too slow, because it would hold up other restores.
+    /// Aborts an upload that is too slow, because it would delay other restores.
     pub(super) fn check_upload_progress(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
         if restore.last_checked_bytes.is_some_and(|last_checked| restore.received_bytes < last_checked + PROGRESS_MIN) {
-            return self.abort_upload(
-                cx,
-                &restore,
-                ApiError::new(408, "timed out waiting for the rest of the snapshot"),
-            );
+            let error = ApiError::new(408, "timed out waiting for the rest of the snapshot");
+            return self.abort_upload(cx, &restore, error);
         }
         restore.last_checked_bytes = Some(restore.received_bytes);
         cx.set_alarm(cx.now.plus(READ_TIMEOUT));
@@ -108,13 +105,7 @@ impl Session {
         restore: Box<Restore>,
         outcome: Outcome<'_>,
     ) {
-        let result = match outcome {
-            Outcome::Done { mut reply, .. } => {
-                reply::Reply::decode(&mut reply).map(|reply| (reply.status, reply.flags))
-            }
-            Outcome::Unknown => None,
-        };
-        let error: String = match result {
+        let error: String = match outcome.reply().map(|reply| (reply.status, reply.flags)) {
             Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
                 if restore.is_last {
                     return self.respond(cx, &restore.request, &Reply::default(), &mut edge.compressor);
@@ -127,6 +118,6 @@ impl Session {
             Some((status, _)) => status.to_string(),
             None => LEADERSHIP_LOST.into(),
         };
-        self.abort_upload(cx, &restore, ApiError::new(500, error));
+        self.abort_upload(cx, &restore, server_error(error));
     }
 }
